@@ -151,12 +151,18 @@ def test_saved_idf_weights_replace_those_of_other_texts(golden, assert_resumes):
     assert_resumes("adapted", 6, texts=["d c", "d b", "d", "d c a"])
 
 
+def train_with_residuals_across_epochs(**arguments):
+    """The releases that wrote these checkpoints did not apply the residuals at the end of an epoch."""
+    with mock.patch("tfdist_ext.synchronous.residuals._apply"):
+        return golden_states.train(**arguments)
+
+
 @pytest.mark.full
 def test_each_worker_gets_the_remainder_of_its_compressed_gradients(golden, assert_resumes):
     first, second = (Saved(golden, "compressed").tensors(f"worker-0000{worker}-arrays") for worker in (0, 1))
     assert first.keys() == second.keys()
     assert any(np.any(first[key] != second[key]) for key in first)
-    assert_resumes("compressed", 6)
+    assert_resumes("compressed", 6, function=train_with_residuals_across_epochs)
 
 
 @pytest.mark.parametrize("golden", ["0.6.0"], indirect=True)

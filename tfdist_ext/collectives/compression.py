@@ -22,6 +22,9 @@ class TopK:
     later: over any number of steps, what was sent and the last e add up to all g. Gradients that are sparse, small,
     or not of float32 or float64 travel whole.
 
+    At the end of each epoch, `fit` sums the residuals and applies them in one more update, which is not counted as a
+    step. At other times, `model.save` and `save_weights` raise an error, and checkpoints keep the residuals.
+
     A worker receives 8 k (P - 1) bytes of a float32 gradient of n elements from the other P - 1 workers, against
     8 n (P - 1) / P with the ring: it pays only where k / n < 1 / P.
 

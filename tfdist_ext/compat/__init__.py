@@ -295,6 +295,7 @@ from tfdist_ext.compat.model_parallel import (
     overrides_update_loop,
     reading_as,
     record_gradient,
+    step_counter,
     temporary_variable,
     variable_key,
     wrap_initializer,

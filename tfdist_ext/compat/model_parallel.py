@@ -90,6 +90,11 @@ def innermost_optimizers(optimizer: keras.Optimizer) -> list[keras.Optimizer]:
     return [optimizer]
 
 
+def step_counter(optimizer: keras.Optimizer) -> keras.Variable:
+    """Returns the variable that counts the calls of an optimizer, also those that only accumulate gradients."""
+    return optimizer._iterations
+
+
 def variable_key(optimizer: keras.Optimizer, variable: keras.Variable | tf.Variable) -> object:
     """Returns what identifies a variable in an optimizer."""
     return optimizer._var_key(variable)

@@ -22,6 +22,7 @@ from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import custom_loops, local_devices
 from tfdist_ext.synchronous.features import BatchStatistics, StepFeature
+from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.gradients.routes import Exact, Occurrences, OccurrencesByRows, Route
 from tfdist_ext.synchronous.metric_variable import MetricVariable
 from tfdist_ext.synchronous.steps.step_times import LinkTimes
@@ -85,6 +86,7 @@ class SynchronousExtended(_Extended):
     # What takes part in each step, outermost first.
     features: Sequence[StepFeature] = (lookups, BatchStatistics())
     shards_optimizer = False
+    compressed_sums: CompressedSums | None = None
     # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
     follows_leaders_input = False
     # Returns whether a script may give each worker its own shard, which the leader's must not replace. A collective.

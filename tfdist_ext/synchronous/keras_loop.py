@@ -51,6 +51,7 @@ from tfdist_ext.synchronous.pipeline import support as pipeline
 from tfdist_ext.synchronous.pipeline.step import PipelineStep
 from tfdist_ext.synchronous.progress import LeaderProgress
 from tfdist_ext.synchronous.replica_reader import ReplicaReader, batch_size_of, warn_of_long_epochs
+from tfdist_ext.synchronous.residuals import AppliedResiduals
 from tfdist_ext.synchronous.steps import first_batches, xla
 from tfdist_ext.synchronous.steps.step import PredictStep, Step, TestStep, TrainStep
 from tfdist_ext.synchronous.steps.step_clock import StepClock, StepTimes
@@ -180,6 +181,8 @@ class SynchronousHooks:
             found.append(LocalReplicas(loop.model))
         if (group := self.process_group) is not None:
             found.append(Consistency(loop, group))
+        if self.strategy.extended.compressed_sums is not None:
+            found.append(AppliedResiduals(loop))
         return found
 
     def timers(self, model: keras.Model) -> list[Participant]:

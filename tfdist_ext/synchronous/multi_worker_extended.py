@@ -116,9 +116,8 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         self.shards_optimizer = shard_optimizer and self._host is not None
         self._ring = RingAllReduce(self._host, num_local=len(self.worker_devices))
         self._cross_device_ops = self._host_cross_device_ops = self._ring
-        self._compressed = None
         if compression is not None and self._host is not None:
-            self._compressed = CompressedSums(compression, self._host, self._ring, self._make_residual)
+            self.compressed_sums = CompressedSums(compression, self._host, self._ring, self._make_residual)
         self._rounded = None
         if transfer_dtype is not None and self._host is not None:
             self._rounded = RoundedSums(self._host, transfer_dtype)
@@ -281,8 +280,8 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
     def _default_route(self) -> Route:
         if self._rounded is not None:
             return Rounded(self._rounded)
-        if self._compressed is not None:
-            return Compressed(self._compressed)
+        if self.compressed_sums is not None:
+            return Compressed(self.compressed_sums)
         return Exact(self.sum_over_replicas, self._host)
 
     def _make_residual(self, value, name):
@@ -299,7 +298,7 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
         Each worker has its own, and a checkpoint must keep the ones of all. They are made when the first training step
         is traced, in the dtype and shape of the gradient, without loss scale.
         """
-        return self._compressed.residuals if self._compressed else {}
+        return self.compressed_sums.residuals if self.compressed_sums else {}
 
     def restore_compression_residuals(self, values) -> None:
         """Sets all residuals of this worker, also those that are not made yet.
@@ -313,8 +312,8 @@ class MultiWorkerExtended(SynchronousExtended, compat.CollectiveAllReduceExtende
             ValueError: A value does not have the shape of its variable; for a residual that is not made yet, the
                 first training step raises it.
         """
-        if self._compressed is not None:
-            self._compressed.restore(values)
+        if self.compressed_sums is not None:
+            self.compressed_sums.restore(values)
         elif values:
             logging.warning(
                 "%d compression residuals are dropped because compression is off. Results may differ from the "

@@ -17,7 +17,7 @@ from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.keras_seams.hooks import hooks_of_model
-from tfdist_ext.synchronous import callback_writers, process_groups, sharded_variable, staged_files
+from tfdist_ext.synchronous import callback_writers, process_groups, residuals, sharded_variable, staged_files
 
 _Function = Callable[..., Any]
 # These write some of their files without Keras.
@@ -27,9 +27,9 @@ _is_staging = contextvars.ContextVar("is_staging", default=False)
 
 def install() -> None:
     """Replaces the functions through which every public way of saving a model goes."""
-    compat.replace(compat.keras_saving, "save_model", _staging)
-    compat.replace(compat.keras_saving, "save_weights_only", _staging)
-    compat.replace(compat.keras_h5_saving, "save_model_to_hdf5", _staging)
+    compat.replace(compat.keras_saving, "save_model", _staging_for_training)
+    compat.replace(compat.keras_saving, "save_weights_only", _staging_for_training)
+    compat.replace(compat.keras_h5_saving, "save_model_to_hdf5", _staging_for_training)
     compat.replace(compat.saved_model_saving, "save_and_return_nodes", _staging)
     compat.replace(compat.keras_saving.H5IOStore, "__init__", _opening_staged)
     compat.replace(compat.keras_saving.H5IOStore, "close", _publishing)
@@ -41,7 +41,7 @@ def install() -> None:
     compat.replace(compat.keras_files, "makedirs", _allowing_existing)
 
 
-def _staging(original: _Function) -> _Function:
+def _staging(original: _Function, is_for_training: bool = False) -> _Function:
     """Wraps a function whose second parameter is the path that it writes."""
     signature = inspect.signature(original)
     parameter = list(signature.parameters)[1]
@@ -51,9 +51,11 @@ def _staging(original: _Function) -> _Function:
             return original(*args, **kwargs)
         call = signature.bind(*args, **kwargs)
         path = call.arguments[parameter]
+        saved = next(iter(call.arguments.values()))
+        if is_for_training:
+            residuals.check_saved(saved, path)
         if not _needs_staging(path):
             return original(*args, **kwargs)
-        saved = next(iter(call.arguments.values()))
         is_unrelated = isinstance(saved, keras.Model) and hooks_of_model(saved) is None
         # An existing file may be the leader's, and the weights of any model may have been copied from a trained one.
         if (not is_unrelated or tf.io.gfile.exists(os.fspath(path))) and _is_catching_up(path):
@@ -69,6 +71,9 @@ def _staging(original: _Function) -> _Function:
                 _is_staging.reset(token)
 
     return save
+
+
+_staging_for_training = functools.partial(_staging, is_for_training=True)
 
 
 def _outside_of_scopes(original: _Function) -> _Function:

@@ -58,15 +58,19 @@ CASES = {
 }
 
 
+def residuals_of(strategy):
+    return {name: value.numpy() for name, value in strategy.extended.compression_residuals.items()}
+
+
 def train(name, fraction):
     make_model, data = CASES[name]
     keras.config.set_floatx("float32" if name == "mixed_precision" else "float64")
     compression = None if fraction is None else tfdist_ext.TopK(fraction=fraction, min_elements=2)
     strategy = make_strategy(compression=compression)
     run = oracle.train(strategy, make_model, data)
-    del run["model"]
-    residuals = {name: value.numpy() for name, value in strategy.extended.compression_residuals.items()}
-    return {"run": run, "residuals": residuals}
+    residuals = residuals_of(strategy)
+    run.pop("model").train_on_batch(*next(iter(data())))
+    return {"run": run, "residuals": residuals, "within_epoch": residuals_of(strategy)}
 
 
 @pytest.mark.parametrize(
@@ -101,9 +105,81 @@ def test_everything_sent_is_no_compression(worker_pool, name, layout):
 def test_part_of_it_sent_leaves_a_residual_on_each_worker_and_equal_weights(worker_pool):
     results = worker_pool.run(train, num_workers=2, devices=2, name="adam", fraction=0.3)
     assert_identical([result["run"] for result in results])
-    first, second = (result["residuals"] for result in results)
+    first, second = (result["within_epoch"] for result in results)
     assert list(first) == list(second) and len(first) == 3
     assert all(first[path].any() and not np.array_equal(first[path], second[path]) for path in first)
+
+
+def fit_linear_loss(optimizer, fraction):
+    """The gradients do not depend on the weights, so SGD reaches the same ones whenever it receives them."""
+    strategy = make_strategy(compression=fraction and tfdist_ext.TopK(fraction=fraction, min_elements=2))
+    keras.config.set_floatx("float64")
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1, kernel_initializer="zeros")])
+        model.compile(PLAIN_SGDS[optimizer](), lambda y_true, y_pred: y_true * y_pred)
+    seen = []
+    note = keras.callbacks.LambdaCallback(on_epoch_end=lambda *_: seen.append(model.get_weights()[0]))
+    history = model.fit(
+        dense_data(),
+        epochs=2,
+        validation_data=dense_data(),
+        validation_freq=2,
+        callbacks=[note],
+        shuffle=False,
+        verbose=0,
+    )
+    return {
+        "kernels": seen,
+        "val_loss": history.history["val_loss"],
+        "steps": int(model.optimizer.iterations.numpy()),
+    }
+
+
+PLAIN_SGDS = {
+    "plain": lambda: keras.optimizers.SGD(0.1),
+    "accumulating": lambda: keras.optimizers.SGD(0.1, gradient_accumulation_steps=2),
+    "scaled": lambda: keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.1), 4.0),
+    "factor": lambda: keras.optimizers.SGD(0.1, loss_scale_factor=4.0),
+}
+
+
+@pytest.mark.ci_cases("plain")
+@pytest.mark.parametrize("optimizer", PLAIN_SGDS)
+def test_validation_and_callbacks_see_all_gradients_of_an_epoch(worker_pool, optimizer):
+    (expected,) = worker_pool.run(fit_linear_loss, num_workers=1, optimizer=optimizer, fraction=None)
+    for found in worker_pool.run(fit_linear_loss, optimizer=optimizer, fraction=0.3):
+        assert found["steps"] == expected["steps"]
+        np.testing.assert_allclose(found["kernels"], expected["kernels"], rtol=0, atol=oracle.TOLERANCE)
+        np.testing.assert_allclose(found["val_loss"], expected["val_loss"], rtol=0, atol=oracle.TOLERANCE)
+
+
+def continue_after_saving(path):
+    keras.config.set_floatx("float64")
+    strategy = make_strategy(compression=tfdist_ext.TopK(fraction=0.1, min_elements=2))
+    with strategy.scope():
+        model = dense_model()
+    fit = {"x": dense_data(), "shuffle": False, "verbose": 0}
+    model.fit(**fit, epochs=2)
+    model.save(path)
+    with strategy.scope():
+        loaded = keras.models.load_model(path)
+    model.fit(**fit, epochs=2)
+    loaded.fit(**fit, epochs=2)
+    weights = model.get_weights(), loaded.get_weights()
+    model.train_on_batch(*next(iter(dense_data())))
+    for save, suffix in ((model.save, ".keras"), (model.save_weights, ".weights.h5")):
+        with pytest.raises(ValueError, match="`TopK` has not sent yet"):
+            save(path + suffix)
+    strategy.extended.restore_compression_residuals({})
+    model.save(path + ".keras")
+    return weights
+
+
+@pytest.mark.full
+def test_a_saved_model_continues_exactly_or_the_save_raises(worker_pool, tmp_path):
+    for kept, loaded in worker_pool.run(continue_after_saving, path=str(tmp_path / "model.keras")):
+        for one, other in zip(kept, loaded, strict=True):
+            np.testing.assert_array_equal(one, other)
 
 
 NUM_ELEMENTS = 12
@@ -163,7 +239,8 @@ def descend_from_zero(fraction=0.25, **arguments):
     return descend(make_strategy(compression=compression), num_steps=10, **arguments)
 
 
-@pytest.mark.parametrize("devices", [pytest.param(1, marks=pytest.mark.full), 2])
+@pytest.mark.full
+@pytest.mark.parametrize("devices", [1, 2])
 def test_nothing_is_lost(worker_pool, devices):
     results = worker_pool.run(descend_from_zero, devices=devices)
     assert_identical([result["weights"] for result in results])

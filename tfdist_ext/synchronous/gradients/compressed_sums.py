@@ -7,13 +7,15 @@ nobody averages them.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+import keras
 import numpy as np
 import tensorflow as tf
 from absl import logging
 
+from tfdist_ext import compat
 from tfdist_ext.collectives import TopK, error_feedback, local
 from tfdist_ext.collectives.compression import ring_bytes, top_k_bytes
 from tfdist_ext.keras_seams import differences
@@ -40,6 +42,8 @@ class CompressedSums:
         self._make_variable = make_variable
         # By name: whose residual it is (weak: a model may go), and the residual.
         self._residuals: dict[str, tuple[Any, tf.Variable]] = {}
+        # By the `_key` of a variable: the optimizer that last received its gradient.
+        self._optimizers: weakref.WeakValueDictionary[int, keras.Optimizer] = weakref.WeakValueDictionary()
         self._restored: dict[str, np.ndarray] = {}
         self._checked = False
 
@@ -49,6 +53,16 @@ class CompressedSums:
         """The residuals made so far, by the path of their variable."""
         living = {name: pair for name, pair in self._residuals.items() if pair[0]() is not None}
         return {name: residual for name, (_, residual) in living.items()}
+
+    def residuals_of(self, variables: Iterable[keras.Variable]) -> list[tuple[Any, tf.Variable, Any]]:
+        """Returns those of some variables that have a residual, each with it and with its optimizer or None."""
+        by_id = {_key(owner()): residual for owner, residual in self._residuals.values()}
+        keys = ((variable, _key(variable)) for variable in variables)
+        return [(variable, by_id[key], self._optimizers.get(key)) for variable, key in keys if key in by_id]
+
+    def note_optimizer(self, optimizer: keras.Optimizer, variables: Iterable[keras.Variable]) -> None:
+        """Records which optimizer updates some variables."""
+        self._optimizers.update((_key(variable), optimizer) for variable in variables)
 
     def restore(self, values: Mapping[str, np.ndarray]) -> None:
         """Sets all residuals: to what is given, and to zero where nothing is given.
@@ -170,6 +184,10 @@ class CompressedSums:
 "use a fraction below 1/%d.",
                 self._compression.fraction, workers, compressed, whole, workers,
             )  # fmt: skip
+
+
+def _key(variable: object) -> int:
+    return id(compat.stored(variable) if isinstance(variable, keras.Variable) else variable)
 
 
 def _check_shape(name, shape, expected) -> None:

@@ -196,7 +196,8 @@ class GradientPath:
         terms = self._terms([variables[index] for index in positions if index < len(variables)], rest)
         self._note_summed_ids(terms)
         left = dict(zip(positions, terms, strict=True))
-        step = Step(name, bool(variables), functools.partial(optimizers.loss_scale_of, self._optimizer))
+        loss_scale = functools.partial(optimizers.loss_scale_of, self._optimizer)
+        step = Step(name, bool(variables), loss_scale, self._optimizer)
         totals: dict[int, Value | list[Value]] = {index: left.pop(index).parts[0] for index in self._finished}
         with tf.control_dependencies(handles):
             for route, taken in self._by_route(left):

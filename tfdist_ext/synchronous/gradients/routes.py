@@ -55,11 +55,13 @@ class Step(NamedTuple):
         name: The name of its collectives in error messages.
         trains: Whether it has gradients. Errors count such steps.
         loss_scale: Returns the factor by which loss scaling has multiplied the gradients, or None.
+        optimizer: The optimizer that receives them, or None.
     """
 
     name: str
     trains: bool
     loss_scale: Callable[[], Any]
+    optimizer: Any = None
 
 
 Finish = Callable[[tf.Tensor], list[tf.Tensor]]
@@ -249,6 +251,7 @@ class Compressed(Route):
         """See `Route`."""
         variables = _variables(terms)
         loss_scale = step.loss_scale() if variables else None
+        self._sums.note_optimizer(step.optimizer, variables)
         return self._sums.sum_step([t.parts for t in terms], step.name, variables, loss_scale, step.trains)
 
 
