@@ -27,6 +27,9 @@ class Stateful(Protocol):
 class ElasticJob(abc.ABC):
     """Workers that regroup in place. Their state is replicated, so each restores by itself and only one saves."""
 
+    # Whether this worker has skipped a `fit` without checkpoints, and so has run later code on stale weights.
+    has_missed_weights = False
+
     @property
     @abc.abstractmethod
     def task_name(self) -> str:

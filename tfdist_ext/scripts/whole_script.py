@@ -13,7 +13,7 @@ import keras
 import tensorflow as tf
 from absl import logging
 
-from tfdist_ext import compat
+from tfdist_ext import after_import, compat
 from tfdist_ext.cluster import elastic_launch, environment, file_locks, resolve
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.contracts import savable
@@ -84,12 +84,16 @@ class WholeScript:
             strategy.extended.follows_leaders_input = True
             leaders_arrays.use_in_predictions(strategy, group)
         self._guard: ElasticGuard | None = None
-        if takes_turns and _is_elastic(strategy):
+        if takes_turns and (job := savable(strategy).elastic_job) is not None:
             self._guard = ElasticGuard(
-                lambda: strategy.is_leader, elastic_launch.started_at(), resolve().task.index
+                lambda: strategy.is_leader,
+                elastic_launch.started_at(),
+                resolve().task.index,
+                lambda: job.has_missed_weights and job.is_skipping,
             )
             leader_first.contexts.append(self._guard.suspended)
             sys.addaudithook(self._guard.audit)
+            after_import.call("sqlite3", self._guard.guard_databases)
         current = self
         compat.around_graph_resets(self._outside_of_scope)
         compat.before_new_strategies(self._hand_over)

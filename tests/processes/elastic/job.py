@@ -270,8 +270,12 @@ def anchored(run):
     def penalized(y_true, y_pred):
         return squared_error(y_true, y_pred) + tf.reduce_sum(tf.square(model.weights[0] - anchor))
 
+    def in_python(y_true, y_pred):
+        scale = tf.numpy_function(lambda: np.abs(anchor).sum(), [], y_pred.dtype)
+        return squared_error(y_true, y_pred) * tf.reshape(scale, [])
+
     with run.scope():
-        loss = penalized if use in ("loss", "variable") else squared_error
+        loss = {"loss": penalized, "variable": penalized, "python": in_python}.get(use, squared_error)
         model.compile(keras.optimizers.Adam(0.003), loss)
     (run.directory / "second fit").touch()
     model.fit(dataset, epochs=run.epochs, callbacks=[*saving, Recorder(run), log], **quiet)

@@ -33,12 +33,12 @@ def assert_rejected(workers, difference):
 
 
 @full
-@pytest.mark.parametrize("use", ["loss", "map"])
+@pytest.mark.parametrize("use", ["loss", "map", "python"])
 def test_a_worker_with_stale_constants_is_not_admitted(tmp_path, reference, use):
     settings = {"program": "anchored", "epochs": 4, "use": use}
     with Workers(tmp_path, 2, **settings, **TWO) as workers:
         restart_second_worker(workers)
-        assert_rejected(workers, "different constants")
+        assert_rejected(workers, "skipped a `fit`" if use == "python" else "different constants")
         assert_close(workers.results(0)[0], reference(**settings))
     assert [row["epoch"] for row in rows_of(tmp_path)] == ["0", "0", "1", "2", "3"]
 

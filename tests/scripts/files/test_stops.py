@@ -1,12 +1,15 @@
 """What cannot be repeated stops the job before any harm, with one error that names the line."""
 
 import contextlib
+import os
 import sqlite3
 
 import pytest
 
 from tests.scripts import jobs
 from tests.scripts.files import folders
+from tfdist_ext.scripts.files.elastic_guard import ElasticGuard
+from tfdist_ext.scripts.files.view import UnrepeatableError
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 
@@ -124,6 +127,30 @@ def test_a_file_of_a_rank_that_cannot_be_kept_is_an_error(body, tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(
+    "step",
+    ["np.savetxt('out', x[RANK::2])", "open('out', 'a').write(f'{x[RANK::2]}')"],
+    ids=["write", "append"],
+)
+def test_other_content_under_one_name_is_an_error(step, tmp_path):
+    run = folders.Run(tmp_path, "two workers", f"fit()\n{step}  # Here.", tail="")
+    assert run.done.returncode == 1, run.done.stderr
+    assert f"{run.line_of('# Here.')}, which would be lost" in run.done.stderr
+
+
+@pytest.mark.full
+def test_a_native_write_that_cannot_be_undone_is_an_error(tmp_path):
+    body = """
+        tf.raw_ops.WriteFile(filename="data", contents=f"{os.getpid()}")
+        os.rename("data", "moved")  # Here.
+        fit()
+        """
+    run = folders.Run(tmp_path, "two workers", body, tail="")
+    assert run.done.returncode == 1, run.done.stderr
+    assert f"{run.line_of('# Here.')}. If native code" in run.done.stderr
+
+
+@pytest.mark.full
 def test_the_remedy(tmp_path):
     body = """
         with leader_first():
@@ -228,6 +255,43 @@ def test_elastic_workers_do_not_repeat_an_append(name, tmp_path):
     # The leader may be stopped before its own step.
     assert run.done.returncode == 1 and files["data"] in ("1", "12"), run.done.stderr
     assert f"{run.line_of('# Here.')}, which repeats its lines" in run.done.stderr
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "condition", ["True", "tf.distribute.get_strategy().is_leader"], ids=["all", "leader"]
+)
+def test_elastic_workers_read_a_database_that_only_the_leader_changes(condition, tmp_path):
+    body = f"""
+        import sqlite3
+        sqlite3.connect(":memory:").executescript("create table t (a); insert into t values (1)")
+        database = sqlite3.connect("db")
+        database.execute("create table if not exists t (a)").execute("select * from t").fetchall()
+        fit()
+        if {condition}:
+            database.executescript("insert into t values (1)")  # Here.
+        fit()
+        """
+    run = folders.Run(tmp_path, "elastic", body, tail="")
+    with contextlib.closing(sqlite3.connect(run.work / "db")) as database:
+        rows = database.execute("select * from t").fetchall()
+    if condition == "True":
+        # The leader may be stopped before its own step.
+        assert run.done.returncode == 1 and rows in ([], [(1,)]), run.done.stderr
+        assert f"{run.line_of('# Here.')}. Guard that code" in run.done.stderr
+    else:
+        assert (run.done.returncode, rows) == (0, [(1,)]), run.done.stderr
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_a_worker_without_the_trained_weights_overwrites_no_file(is_stale, tmp_path):
+    guard, path = ElasticGuard(lambda: False, 0, 77, lambda: is_stale), tmp_path / "predictions"
+    guard.end_preparation()
+    path.write_text("trained")
+    with (
+        pytest.raises(UnrepeatableError, match="lacks the trained") if is_stale else contextlib.nullcontext()
+    ):
+        guard.audit("open", (str(path), "w", os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
 
 
 @pytest.mark.full

@@ -6,10 +6,13 @@ Elastic workers join at any time and any of them can be lost, so all of them wor
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import sys
+import traceback
 from collections.abc import Callable, Iterator
+from types import ModuleType
 from typing import Any
 
 from absl import logging
@@ -37,10 +40,18 @@ class ElasticGuard:
         is_leader: Returns whether this worker leads.
         started_at: When the job started, in Unix seconds.
         rank: The index of this worker.
+        is_stale: Returns whether this worker lacks the weights of a `fit` that the others have finished.
     """
 
-    def __init__(self, is_leader: Callable[[], bool], started_at: float, rank: int):
+    def __init__(
+        self,
+        is_leader: Callable[[], bool],
+        started_at: float,
+        rank: int,
+        is_stale: Callable[[], bool] = lambda: False,
+    ):
         self._is_leader, self._started_at, self._rank = is_leader, started_at, rank
+        self._is_stale = is_stale
         self._is_finalizing = sys.is_finalizing  # A hook outlives the globals of its module.
         self._has_trained = self._has_run_a_command = self._is_suspended = False
         self._read: set[str] = set()
@@ -107,21 +118,66 @@ class ElasticGuard:
             if self._has_trained or os.path.getmtime(path) > self._started_at:
                 _reject(site, f"rewrite {path}")
             self._created.add(path)
+        elif self._is_stale() and os.path.isfile(path) and not self._is_private(path):
+            raise UnrepeatableError(
+                f"A worker that is catching up would overwrite {path} at {site}, but lacks the trained weights. Pass "
+                "--checkpoints, or guard that code with `if tf.distribute.get_strategy().is_leader`."
+            )
         else:
             self._created.add(path)
 
     def _append(self, site: Site, path: str) -> None:
+        if not self._is_private(path):
+            _reject(site, f"append to {path}", "repeats its lines")
+
+    def _is_private(self, path: str) -> bool:
         # Until the first Keras loop, one worker runs at a time, so a file that it has created has only its lines.
         own = self._temporaries if self._has_trained else self._temporaries | self._created
         is_own = not own.isdisjoint(paths.lineage(path)) or ranks.is_in_name(path, self._rank)
-        if not (is_own or re.search(rf"^/dev/|[./]lock$|(?<!\d){os.getpid()}(?!\d)", path)):
-            _reject(site, f"append to {path}", "repeats its lines")
+        return is_own or bool(re.search(rf"^/dev/|[./]lock$|(?<!\d){os.getpid()}(?!\d)", path))
+
+    def guard_databases(self, sqlite3: ModuleType) -> None:
+        """Has SQLite refuse the statements that an append would be refused for. It has no audit event for them."""
+        original = sqlite3.connect
+        changes = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE)
+
+        @functools.wraps(original)
+        def connect(*args: Any, **kwargs: Any) -> Any:
+            connection = original(*args, **kwargs)
+            if call_sites.find(sys._getframe()) is None or not (path := _file_of(connection)):
+                return connection
+            if not (self._has_trained or os.path.getsize(path)):
+                self._created.add(path)
+
+            def authorize(
+                action: int, table: str | None, _: object, database: str | None, *__: object
+            ) -> int:
+                is_change = action in changes and database == "main" and not str(table).startswith("sqlite_")
+                if not is_change or self._is_suspended or self._is_leader() or self._is_private(path):
+                    return sqlite3.SQLITE_OK
+                # SQLite discards the exceptions of this function, and raises "not authorized".
+                site = call_sites.line_in(traceback.walk_stack(sys._getframe()))
+                logging.error(
+                    "Every elastic worker would repeat the change of %s at %s. %s", path, site, _REMEDY
+                )
+                return sqlite3.SQLITE_DENY
+
+            connection.set_authorizer(authorize)
+            return connection
+
+        vars(sqlite3)["connect"] = vars(sqlite3.dbapi2)["connect"] = connect
 
     def _was_moved(self, path: str) -> bool:
         """Returns whether another worker has put older data at a path."""
         if self._has_run_a_command or not os.path.exists(path):
             return False
         return os.path.getmtime(path) < self._started_at < os.path.getctime(path)
+
+
+def _file_of(connection: Any) -> str:
+    """Returns the path of a database, or "" if it is in memory."""
+    path = os.fsdecode(next(connection.execute("pragma database_list"))[2])
+    return path if os.path.isfile(path) else ""
 
 
 def _absolute(path: Any) -> str:

@@ -7,8 +7,7 @@ import hashlib
 import os
 import shutil
 import time
-
-from absl import logging
+from collections.abc import Iterator
 
 from tfdist_ext.scripts.files import paths
 from tfdist_ext.scripts.files.versions import Versions
@@ -24,6 +23,9 @@ class NativeWrites:
         self._versions, self._began_at = versions, time.time()
         self._written: dict[str, tuple[bytes | None, str]] = {}
         self._final: dict[str, tuple[list[int] | None, str | None]] = {}
+
+    def __contains__(self, path: str) -> bool:
+        return path in self._written
 
     def begin(self) -> None:
         """Starts a turn."""
@@ -41,18 +43,16 @@ class NativeWrites:
             if not (os.path.exists(path) and paths.is_open(path)):
                 self._final[path] = paths.stamp(path), self._versions.read(path, is_changing=True)
 
-    def repair(self) -> None:
-        """Restores it, once all workers have had their turns."""
+    def repair(self) -> Iterator[str]:
+        """Restores it, once all workers have had their turns. Yields a message for each file where it cannot."""
         for path, (stamp, version) in self._final.items():
             if paths.stamp(path) == stamp:
                 continue
             (digest, line), kept = self._written[path], f"{self._versions.directory}/{version}"
             if digest is None or _digest(path) != digest or not (stamp is None or os.path.exists(kept)):
-                logging.warning(
-                    "%s was written again after the script had changed it at %s. If native code of the script writes "
-                    "it, every worker does so; put that step into `strategy.leader_first()`.",
-                    path,
-                    line,
+                yield (
+                    f"{path} was written again after the script had changed it at {line}. If native code of the "
+                    "script writes it, every worker does so."
                 )
             elif stamp is None:
                 os.unlink(path)

@@ -9,9 +9,10 @@ from __future__ import annotations
 import enum
 import os
 import shutil
+import traceback
 from typing import Any
 
-from tfdist_ext.scripts.files import operations, outcomes, paths
+from tfdist_ext.scripts.files import operations, outcomes, paths, ranks
 from tfdist_ext.scripts.files.operations import Run
 from tfdist_ext.scripts.files.outcomes import Outcome
 from tfdist_ext.scripts.files.view import Place, Role, View
@@ -49,11 +50,18 @@ def open_file(view: View, place: Place, access: Access, run: Run, *, needs_name:
     if access is Access.APPEND:
         with open(substitute, "wb") as file:
             file.truncate(outcome["size"])
+    if (replay := view.replay(place.owner)) and outcome.get("write") in replay.final_writes:
+        view.discarded.put(place.path, [substitute, outcome.get("size", 0), str(place.site)])
+        needs_name = True
     try:
         return run(substitute)
     finally:
         if not needs_name:
             paths.discard(substitute)
+
+
+def _is_logging() -> bool:
+    return any(frame.f_globals.get("__name__") == "logging" for frame, _ in traceback.walk_stack(None))
 
 
 def _read_first(view: View, place: Place, run: Run) -> Any:
@@ -91,7 +99,16 @@ def _write_first(view: View, place: Place, access: Access, run: Run) -> Any:
         recorder.versions.keep(path, is_in_place=True)
         result = run(place.present)
         recorder.opened(path, result if type(result) is int and "+" not in access.value else None)
-        return result
+        # Only a script that knows its rank can divide its work. A log handler records what each worker does.
+        if (
+            view.is_recorded(place)
+            and not place.site.is_in_framework
+            and ranks.is_read_by_script(view.disks.rank)
+        ):
+            outcome["write"] = None if _is_logging() else view.scratch.new_name()
+    if outcome.get("write"):
+        recorder.writes.put(path, [outcome["write"], recorder.now()])
+    return result
 
 
 def _series_of(view: View, path: str, access: Access) -> dict[str, Any]:

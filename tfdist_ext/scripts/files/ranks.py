@@ -10,8 +10,9 @@ import pathlib
 import re
 import sys
 
-from tfdist_ext.scripts.files import call_sites
+from tfdist_ext.scripts.files import call_sites, paths
 
+_CHUNK_BYTES = 1 << 20
 _SOURCES = re.compile(
     rb"""TF_CONFIG|\.task_id\b|\.task\.index\b|worker_index|data_shard_id|Get_rank"""
     rb"""|(cluster|group|specification|resolve\(\))\.rank\b|["'](\w*RANK|SLURM_(PROC|NODE|LOCAL)ID|JOB_COMPLETION_INDEX)["']"""
@@ -64,6 +65,20 @@ def would_be_lost(path: str, private: str, rank: int) -> bool:
     if pattern != glob.escape(path):
         return not glob.glob(pattern)
     return not (os.path.isfile(path) and filecmp.cmp(path, private, shallow=False))
+
+
+def has_other_content(path: str, substitute: str, start: int) -> bool:
+    """Returns whether the leader's file lacks what this worker has written from an offset, other than times."""
+    if not (os.path.isfile(path) and os.path.isfile(substitute)) or paths.is_open(substitute):
+        return False
+    with open(path, "rb") as real, open(substitute, "rb") as own:
+        real.seek(start)
+        own.seek(start)
+        while chunk := own.read(_CHUNK_BYTES):
+            if chunk != (expected := real.read(len(chunk))):
+                if _TIME.sub("", chunk.decode("latin-1")) != _TIME.sub("", expected.decode("latin-1")):
+                    return True
+    return False
 
 
 def is_in_name(path: str, rank: int) -> bool:

@@ -29,12 +29,14 @@ class Record(TypedDict):
         changed: The paths that have changed since the worker's previous turn.
         versions: The result of `Versions.locate`.
         directory: Contains the kept versions.
+        final_writes: The names of the writes whose output is still in their files.
     """
 
     calls: dict[str, list[Outcome | None]]
     changed: list[str]
     versions: dict[str, str | None]
     directory: str
+    final_writes: list[str]
 
 
 class Recorder:
@@ -45,6 +47,7 @@ class Recorder:
         native_writes: What it has written without a call.
         series: The series of each path; see `opening`.
         growing: The outputs of commands, which can change without a call.
+        writes: The name and the time of the latest write to each path that other workers compare with their own.
     """
 
     now = staticmethod(time.monotonic_ns)
@@ -53,6 +56,7 @@ class Recorder:
         self._scratch, self.versions = scratch, Versions(scratch)
         self.native_writes, self.series = NativeWrites(self.versions), scratch.table("series")
         self.growing: set[str] = set()
+        self.writes = scratch.table("writes")
         self._required = scratch.table("required")
         self._calls = scratch.table("calls")
         self._absences = scratch.table("absences")
@@ -148,11 +152,23 @@ class Recorder:
             by_key[key].append((at, None if name in skipped else outcome))
         needed = {key: [one for _, one in found] for key, found in by_key.items() if found[0][0] <= last}
         changed = list(self._changes)
-        for table in (self._calls, self._absences, self._changes, self._trees, self._unseen):
+        final_writes = [
+            name
+            for path, (name, at) in list(self.writes.items())
+            if at >= max(self.time_of_change(path), self.time_of_replacement(path))
+            and path not in self.native_writes
+        ]
+        for table in (self.writes, self._calls, self._absences, self._changes, self._trees, self._unseen):
             table.reset()
         if not (needed or changed):
             return None
-        return Record(calls=needed, changed=changed, versions=versions, directory=self.versions.directory)
+        return Record(
+            calls=needed,
+            changed=changed,
+            versions=versions,
+            directory=self.versions.directory,
+            final_writes=final_writes,
+        )
 
     def _guard_test(self, unseen: list[int]) -> Callable[[str, int], bool]:
         """Returns a test of whether other workers should find a path that was absent at a time, and skip its creation.
@@ -185,10 +201,12 @@ class Replay:
     Attributes:
         record: The record.
         changed: Its changed paths.
+        final_writes: See `Record`.
     """
 
     def __init__(self, record: Record):
         self.record, self.changed = record, frozenset(record["changed"])
+        self.final_writes = frozenset(record["final_writes"])
         self._left = {key: outcomes[::-1] for key, outcomes in record["calls"].items()}
 
     @functools.cached_property

@@ -104,13 +104,14 @@ class View:
         temporaries: The paths that `tempfile` has created for this worker.
         has_left_real_directories: Whether the working directory has been in the overlay.
         substitutes: The substitute of each series; see `opening`.
+        discarded: For each path, what a script that reads its rank has written to it in this turn without effect.
     """
 
     def __init__(self, disks: Disks, scratch: Scratch, peers: Peers | None):
         self.disks, self.scratch, self.peers = disks, scratch, peers
         self.recorder, self.overlay = Recorder(scratch), Overlay(scratch)
         self.state, self.temporaries = scratch.table("state"), scratch.table("temporaries")
-        self.substitutes = scratch.table("substitutes")
+        self.substitutes, self.discarded = scratch.table("substitutes"), scratch.table("discarded")
         self.before_end: list[Callable[[], object]] = []
         self._records, self._own = scratch.table("records"), scratch.table("own paths")
         self._replays: dict[int, Replay] = {}
@@ -153,6 +154,7 @@ class View:
             self.scratch.unlink_all()
             self.overlay.yield_to(self.has_changed)
             self._check_private_files()
+            self._check_discarded_output()
             self._records.reset()
             self._replays = {}
             self.discard_substitutes()
@@ -168,10 +170,26 @@ class View:
                         "Keras calls or in a callback of an epoch, to a directory whose name does not contain the time."
                     )
 
+    def _check_discarded_output(self) -> None:
+        writes = dict(self.discarded)
+        self.discarded.reset()
+        for path, (substitute, start, line) in writes.items():
+            if ranks.has_other_content(path, substitute, start):
+                raise UnrepeatableError(
+                    f"This worker writes other content to {path} than the leader, at {line}, which would be lost. Put "
+                    "the rank into its name, or guard that code with `if tf.distribute.get_strategy().is_leader`."
+                )
+
     def end_stretch(self) -> None:
-        """Cleans up once all workers have had their turns."""
-        self.recorder.native_writes.repair()
+        """Cleans up once all workers have had their turns.
+
+        Raises:
+            UnrepeatableError: Native code of another worker has changed a file again.
+        """
+        problems = list(self.recorder.native_writes.repair())
         self.recorder.versions.clear()
+        if problems:
+            raise UnrepeatableError(f"{problems[0]} {REMEDY}")
 
     def discard_substitutes(self, *, only_new: bool = False) -> None:
         """Removes the closed substitutes, or those of them that this process has created empty."""

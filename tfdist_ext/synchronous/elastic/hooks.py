@@ -180,7 +180,7 @@ class ElasticHooks(SynchronousHooks):
 
             def compare(group: ProcessGroup) -> None:
                 compare_files(group, job.has_joined, files)
-                identity.compare(group, job.has_joined, batch, lambda: variables_of(model).values())
+                identity.compare(group, job, batch, lambda: variables_of(model).values())
 
             job.agree(compare)
 

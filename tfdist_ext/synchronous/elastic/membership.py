@@ -133,6 +133,7 @@ class Membership(Participant):
         if self._checkpoints is not None:
             self._checkpoints.catch_up()
         elif self._loop.kind == "fit":
+            job.has_missed_weights = True
             logging.log_first_n(
                 logging.WARNING,
                 "%s skipped a `fit` that the other workers have finished, so until it joins them, the script reads "
@@ -193,6 +194,7 @@ class Membership(Participant):
             callbacks=self._states,
             checkpointed=self._checkpoints.state if self._checkpoints else None,
             before_loading=self._resume_callbacks,
+            has_missed_weights=self._job.has_missed_weights,
         )
         self._is_in_step = True
         try:

@@ -60,6 +60,7 @@ class StateTransfer:
         callbacks: The state of the callbacks.
         checkpointed: The state of the checkpoint callback, if there is one.
         before_loading: Brings a new member's callbacks to the step.
+        has_missed_weights: See `ElasticJob`.
     """
 
     model: keras.Model
@@ -69,6 +70,7 @@ class StateTransfer:
     callbacks: CallbackStates
     checkpointed: TrainingState | None
     before_loading: Callable[[], None]
+    has_missed_weights: bool
 
     def check(self) -> None:
         """See `Transfer`."""
@@ -135,7 +137,7 @@ class StateTransfer:
         for key, item in ModelState(self.model, with_optimizers=True).settings().items():
             if python["settings"].get(key, item.summary) != item.summary:
                 raise mismatch(group, "model_settings", f"another value for {item.label}", _SAME_MODEL)
-        self.step().require_equal(python["step"], group)
+        self.step().require_equal(python["step"], group, self.has_missed_weights)
         for note in self.callbacks.load(python["callbacks"]):
             logging.info("Joined with the state of %s, but %s.", group.task_names[0], note)
         unsent = self._unsent_attributes() if python["unsent"] else {}

@@ -17,13 +17,16 @@ from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.data import file_samples, fingerprints, graph_fingerprints
 from tfdist_ext.keras_seams import analyzed_steps
+from tfdist_ext.step_analysis import source_lines
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.elastic.dataset import StepInput
+from tfdist_ext.synchronous.elastic.job import Job
 
-_STEP_REMEDY = (
+_USE_CHECKPOINTS = (
     "A worker that catches up runs the code between `fit` calls without the trained weights. Pass a checkpoint "
-    "callback to each `fit`, or keep such values in variables"
+    "callback to each `fit`"
 )
+_STEP_REMEDY = f"{_USE_CHECKPOINTS}, or keep such values in variables"
 
 
 @dataclasses.dataclass
@@ -34,15 +37,19 @@ class StepIdentity:
         fingerprint: Of the operations and constants of the step and its preprocessing. None if the step cannot be
             traced, or if it differs between workers that started together.
         variables: The shared numeric variables that the step uses, in the order of first use.
+        calls_python: Whether the step or its preprocessing calls Python, whose constants the fingerprint lacks.
     """
 
     fingerprint: str | None
     variables: list[tf.Variable]
+    calls_python: bool = False
 
     def with_preprocessing(self, form: StepInput) -> StepIdentity:
         """Returns the identity of this step together with the preprocessing of an input."""
-        own = self.fingerprint
-        return StepIdentity(own and own + _fingerprint(form.preprocessing_graphs), self.variables)
+        own, graphs = self.fingerprint, form.preprocessing_graphs
+        return StepIdentity(
+            own and own + _fingerprint(graphs), self.variables, self.calls_python or _calls_python(graphs)
+        )
 
     @classmethod
     def of(cls, model: keras.Model, method: str, form: StepInput) -> StepIdentity:
@@ -55,10 +62,13 @@ class StepIdentity:
         shared = {
             id(one): one for one in used if one.dtype != tf.string and not fingerprints.is_excluded(one)
         }
-        return cls(_fingerprint([graph]), list(shared.values()))
+        return cls(_fingerprint([graph]), list(shared.values()), _calls_python([graph]))
 
-    def require_equal(self, leader: str | None, group: ProcessGroup) -> None:
-        """Raises `ConfigurationMismatchError` if the leader's fingerprint differs from this one."""
+    def require_equal(self, leader: str | None, group: ProcessGroup, has_missed_weights: bool) -> None:
+        """Raises `ConfigurationMismatchError` if the leader's step differs from this one, or may do so unnoticed."""
+        if has_missed_weights and (leader is None or self.calls_python):
+            difference = "skipped a `fit`, and a step that cannot be compared, such as one that calls Python"
+            raise mismatch(group, "model_step", difference, _USE_CHECKPOINTS)
         if leader is None:
             self.fingerprint = None
         elif self.fingerprint != leader:
@@ -66,26 +76,28 @@ class StepIdentity:
             raise mismatch(group, "model_step", difference, _STEP_REMEDY)
 
     def compare(
-        self, group: ProcessGroup, has_joined: bool, batch: str, known: Callable[[], Iterable[tf.Variable]]
+        self, group: ProcessGroup, job: Job, batch: str, known: Callable[[], Iterable[tf.Variable]]
     ) -> None:
         """Checks the members that joined in an earlier pass, whose step may be new. Runs on every member.
 
         Args:
             group: The members, leader first.
-            has_joined: Whether this worker has ever caught up.
+            job: This worker's place in the job.
             batch: The fingerprint of the next batch.
             known: Returns the variables that are already equal. The leader's values are broadcast for the others.
 
         Raises:
             ConfigurationMismatchError: On a worker that has joined, if its step or batch is not the leader's.
         """
-        members = task_comparison.gather(group, [has_joined, self.fingerprint, batch], name="elastic/step")
+        members = task_comparison.gather(
+            group, [job.has_joined, self.fingerprint, batch], name="elastic/step"
+        )
         if len({fingerprint for joined, fingerprint, _ in members if not joined}) > 1:
-            self.fingerprint = None
+            self.require_equal(None, group, job.has_missed_weights)
             return
         _, fingerprint, expected_batch = members[0]
-        if has_joined:
-            self.require_equal(fingerprint, group)
+        if job.has_joined:
+            self.require_equal(fingerprint, group, job.has_missed_weights)
             if batch != expected_batch:
                 raise mismatch(group, "input", "a different batch for this step", _STEP_REMEDY)
         if fingerprint is not None and any(joined for joined, *_ in members):
@@ -121,6 +133,12 @@ def mismatch(
         f"{own} cannot join {leader}, because it has {difference}. The other workers continue to train. {remedy}.",
         field=field,
         tasks=(leader, own),
+    )
+
+
+def _calls_python(graphs: Iterable[tf.Graph]) -> bool:
+    return any(
+        "PyFunc" in op.type for graph in graphs for op in source_lines.with_inner(graph.get_operations())
     )
 
 
