@@ -8,4 +8,6 @@ MAX_CPUS = 65_536
 MAX_BYTES = 4 * 2**20
 # A description that this package writes, such as a checkpoint's manifest or one run record.
 MAX_STORED_BYTES = 64 * 2**20
+# All run records that are read at once.
+MAX_RECORDS_BYTES = 2**30
 MAX_DEPTH = 64

@@ -135,6 +135,15 @@ def test_a_folder_without_records_says_how_they_are_made(tmp_path):
         files.read_records(tmp_path)
 
 
+def test_records_beyond_the_limit_are_not_read(tmp_path):
+    (tmp_path / files.FOLDER).mkdir()
+    for task in range(2):
+        with open(tmp_path / files.FOLDER / f"worker-{task}.jsonl", "wb") as file:
+            file.truncate(2**29 + 1)
+    with pytest.raises(ValueError, match="exceed 1 GiB"):
+        files.read_records(tmp_path)
+
+
 def test_tensorboard_reads_the_scalars(tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

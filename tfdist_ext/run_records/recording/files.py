@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from tfdist_ext import format_versions, json_input
-from tfdist_ext.input_limits import MAX_STORED_BYTES
+from tfdist_ext.input_limits import MAX_RECORDS_BYTES, MAX_STORED_BYTES
 from tfdist_ext.run_records.recording.windows import Record
 
 FOLDER = "records"
@@ -64,13 +64,18 @@ class Follower:
 
         Raises:
             FileNotFoundError: Nothing was ever written.
-            ValueError: A file is damaged, or has an unsupported format version.
+            ValueError: A file is damaged or has an unsupported format version, or the files are too large.
         """
         files = files_of(self._directory)
         if not files:
             raise FileNotFoundError(
                 f"No records of a run in {self._directory}. They are written by `tfdist-ext run --report "
                 f"{self._directory} -- ...`, or by the callback `tfdist_ext.diagnostics.RunRecorder`."
+            )
+        if sum(file.stat().st_size - self._read_to.get(file, 0) for file in files) > MAX_RECORDS_BYTES:
+            raise ValueError(
+                f"The run records in {files[0].parent} exceed {MAX_RECORDS_BYTES >> 30} GiB. Move the files of some "
+                "tasks or of earlier starts elsewhere."
             )
         return [record for file in files for record in self._new_of(file)]
 
@@ -101,6 +106,6 @@ def read_records(directory: str | pathlib.Path) -> list[Record]:
 
     Raises:
         FileNotFoundError: There are none.
-        ValueError: A file is damaged, or has an unsupported format version.
+        ValueError: A file is damaged or has an unsupported format version, or the files are too large.
     """
     return Follower(directory).new()
