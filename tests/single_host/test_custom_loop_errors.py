@@ -28,7 +28,7 @@ def keras_loss(errors, _):
     return keras.losses.MeanSquaredError()(tf.zeros_like(errors), errors)
 
 
-def train(strategy, is_eager, loss=keras_loss, change=lambda g, w: g, total=None, normalizes=False):
+def train(strategy, is_eager, loss=keras_loss, change=lambda g, w: g, total=None, normalizes=False, extra=0):
     keras.utils.set_random_seed(1)
     with strategy.scope():
         layers = [keras.layers.Dense(1, kernel_regularizer="l2"), *([Counting(total)] if total else [])]
@@ -47,7 +47,7 @@ def train(strategy, is_eager, loss=keras_loss, change=lambda g, w: g, total=None
         strategy.run(step, batch)
 
     run = run if is_eager else tf.function(run)
-    batches = oracle.batched(oracle.regression_data(2 * BATCH_SIZE), BATCH_SIZE)
+    batches = oracle.batched(oracle.regression_data(2 * BATCH_SIZE + extra), BATCH_SIZE)
     for batch in strategy.experimental_distribute_dataset(batches):
         run(batch)
     return np.concatenate([np.ravel(weight) for weight in model.get_weights()])
@@ -84,21 +84,120 @@ def scaled_elsewhere(errors, _):
     return mean(errors, None) * scale
 
 
+def in_branch(loss):
+    return lambda e, m: tf.cond(
+        tf.reduce_max(tf.abs(e)) < 1e6, lambda: loss(e, m), lambda: tf.zeros([], e.dtype)
+    )
+
+
+def in_loop(loss):
+    def total(e, m):
+        return tf.while_loop(
+            lambda i, _: i < 3, lambda i, x: (i + 1, x + loss(e, m)), (0, tf.zeros([], e.dtype))
+        )[1]
+
+    return total
+
+
+def in_function(loss):
+    return lambda e, m: tf.function(lambda e: loss(e, m))(e)
+
+
+def regularized(errors, model):
+    return tf.reduce_sum(tf.square(errors)) + tf.reduce_sum(tf.square(model.weights[0]))
+
+
+def summed(errors, _):
+    return tf.reduce_sum(tf.square(errors)) / BATCH_SIZE
+
+
+def pairs(errors, _):
+    return tf.reduce_sum(tf.tanh(tf.matmul(errors, errors, transpose_b=True)))
+
+
+def of_all(loss):
+    return lambda e, m: tf.nn.scale_regularization_loss(loss(tfdist_ext.batch.gather(e), m))
+
+
+def reading(statistic):
+    return lambda errors, _: Reading(statistic(errors))(errors, errors)
+
+
+class Reading(keras.losses.Loss):
+    def __init__(self, other):
+        super().__init__()
+        self.other = other
+
+    def call(self, y_true, y_pred):
+        return tf.square(y_pred) + self.other
+
+
+def mean_by_another_name(errors, _):
+    count = replicas()
+    scale = 0.3 / count
+    return mean(errors, None) * scale
+
+
+def mean_of_two_steps(errors, _):
+    parts = 2
+    return mean(errors, None) / parts
+
+
 MEAN, PENALTY = "averages its own examples", "regularization term"
+CLIPS, CURVE = "clips or normalizes", "nonlinear function"
 WRONG = {
     "mean": (MEAN, {"loss": mean}),
     "half of a mean": (MEAN, {"loss": lambda e, _: 0.5 * tf.reduce_mean(tf.square(e))}),
     "keras mean": (MEAN, {"loss": lambda e, _: keras.ops.mean(keras.losses.mean_squared_error(e, 0 * e))}),
     "mean in a function": (MEAN, {"loss": lambda e, _: tf.function(mean)(e, None)}),
+    "mean in a branch": (MEAN, {"loss": in_branch(mean)}),
+    "mean in a loop": (MEAN, {"loss": in_loop(mean)}),
+    "regularizer in a branch": (PENALTY, {"loss": in_branch(regularized)}),
+    "regularizer in a loop": (PENALTY, {"loss": in_loop(regularized)}),
+    "regularizer in a function": (PENALTY, {"loss": in_function(regularized)}),
+    "clipping in a function": (
+        CLIPS,
+        {"change": lambda g, _: tf.function(lambda g: tf.clip_by_norm(g, 0.1))(g)},
+    ),
+    "clipping in a branch": (
+        CLIPS,
+        {
+            "change": lambda g, _: tf.cond(
+                g.shape.rank > tf.constant(0), lambda: tf.clip_by_value(g, -0.1, 0.1), lambda: g
+            )
+        },
+    ),
+    "divided twice": ("divides its loss", {"loss": lambda e, m: keras_loss(e, m) / replicas()}),
+    "reshaped": (MEAN, {"loss": lambda e, _: 0.5 * tf.reduce_mean(tf.reshape(e * e, [-1]))}),
+    "only the second term": (
+        MEAN,
+        {"loss": lambda e, m: 0.1 * tf.reduce_mean(e * e) + mean(e, m) / replicas()},
+    ),
+    "another divisor": (MEAN, {"loss": mean_of_two_steps}),
+    "divided mask": (MEAN, {"loss": lambda e, _: masked_mean(e, tf.reduce_sum) / replicas()}),
+    "divided root": (CURVE, {"loss": lambda e, _: tf.sqrt(mean(e, None)) / replicas()}),
+    "absolute sum": (CURVE, {"loss": lambda e, _: tf.abs(tf.reduce_sum(e) - 1)}),
+    "product of sums": (CURVE, {"loss": lambda e, m: summed(e, m) * summed(e + 1, m)}),
+    "maximum": (CURVE, {"loss": lambda e, _: tf.reduce_max(e * e)}),
+    "centered": (CURVE, {"loss": lambda e, m: summed(e - tf.reduce_mean(e), m)}),
+    "pairs": ("compares only its own", {"loss": pairs}),
+    "gathered": (PENALTY, {"loss": lambda e, m: mean(tfdist_ext.batch.gather(e), m)}),
+    "global mean": (PENALTY, {"loss": lambda e, _: tfdist_ext.batch.global_mean(e * e)}),
+    "summed twice": (
+        "summed over the replicas",
+        {"change": lambda g, _: tf.distribute.get_replica_context().all_reduce("SUM", g)},
+    ),
+    "update": ("from its own examples", {"change": lambda g, w: w.assign_sub(0.1 * g) * 0}),
+    "impure": ("reads a tensor", {"loss": reading(lambda e: tf.reduce_sum(e * e))}),
     "sum of means": (MEAN, {"loss": lambda e, _: tf.reduce_sum(tf.reduce_mean(tf.square(e), 0))}),
     "second term": (MEAN, {"loss": lambda e, m: keras_loss(e, m) + 0.1 * tf.reduce_mean(tf.abs(e))}),
     "normalized": (MEAN, {"loss": mean, "normalizes": True}),
     "size": (MEAN, {"loss": lambda e, _: tf.reduce_sum(tf.square(e)) / tf.cast(tf.shape(e)[0], e.dtype)}),
     "mask": (MEAN, {"loss": lambda e, _: masked_mean(e, tf.reduce_sum)}),
-    "root": ("nonlinear function", {"loss": lambda e, m: tf.sqrt(keras_loss(e, m))}),
+    "root": (CURVE, {"loss": lambda e, m: tf.sqrt(keras_loss(e, m))}),
     "regularizer": (PENALTY, {"loss": lambda e, m: keras_loss(e, m) + sum(m.losses)}),
     "decay": ("function of the weights", {"change": lambda g, w: g + 0.1 * w}),
-    "clipping": ("clips or normalizes", {"change": lambda g, _: tf.clip_by_norm(g, 0.1)}),
+    "clipping": (CLIPS, {"change": lambda g, _: tf.clip_by_norm(g, 0.1)}),
     "assignment": ("from its own examples", {"total": lambda x: tf.reduce_sum(x)}),
 }
 RIGHT = {
@@ -114,6 +213,17 @@ RIGHT = {
     "global mean": {"loss": lambda e, _: tfdist_ext.batch.global_mean(tf.square(e)) / replicas()},
     "mask": {"loss": lambda e, _: masked_mean(e, tfdist_ext.batch.global_sum)},
     "regularizer": {"loss": lambda e, m: keras_loss(e, m) + tf.nn.scale_regularization_loss(sum(m.losses))},
+    "sum in a branch": {"loss": in_branch(summed), "extra": 3},
+    "keras loss in a loop": {"loss": in_loop(keras_loss), "extra": 3},
+    "keras loss in a function": {"loss": in_function(keras_loss), "extra": 3},
+    "mean times its static size": {"loss": lambda e, m: mean(e, m) * (len(e) / BATCH_SIZE)},
+    "mean by another name": {"loss": mean_by_another_name},
+    "mean times its size": {"loss": lambda e, m: mean(e, m) * tf.cast(tf.shape(e)[0], e.dtype), "extra": 3},
+    "centered": {"loss": lambda e, m: summed(e - tfdist_ext.batch.global_mean(e), m), "extra": 3},
+    "pairs": {"loss": of_all(pairs), "extra": 1},
+    "root": {"loss": of_all(lambda e, m: tf.sqrt(mean(e, m))), "extra": 3},
+    "impure": {"loss": reading(lambda e: tfdist_ext.batch.global_sum(e * e)), "extra": 3},
+    "impure mean": {"loss": reading(lambda e: tf.reduce_mean(e * e)), "extra": 3},
     "gradient penalty": {"loss": gradient_penalty},
     "decay": {"change": lambda g, w: g + 0.1 * w / replicas()},
     "clipping": {"change": clipped_sum},
@@ -122,16 +232,8 @@ RIGHT = {
 
 
 @pytest.mark.ci_cases("mean-traced", "clipping-eager")
-@pytest.mark.parametrize(
-    ("name", "mode"),
-    # Eager code does not show the operations of a `tf.function` that it calls.
-    [
-        (name, mode)
-        for name in WRONG
-        for mode in ("traced", "eager")
-        if "function" not in name or mode == "traced"
-    ],
-)
+@pytest.mark.parametrize("mode", ["traced", "eager"])
+@pytest.mark.parametrize("name", WRONG)
 def test_a_form_that_differs_is_an_error(name, mode):
     words, form = WRONG[name]
     with pytest.raises(ValueError, match=f"{words}.* at .*test_custom_loop_errors.py:"):
@@ -147,6 +249,86 @@ def test_a_form_that_equals_one_device_trains(name, mode):
     expected = train(tf.distribute.get_strategy(), True, **RIGHT[name])
     found = train(oracle.mirrored(2), mode == "eager", **RIGHT[name])
     np.testing.assert_allclose(found, expected, rtol=0, atol=oracle.TOLERANCE)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["traced", "eager"])
+@pytest.mark.parametrize(
+    ("name", "extra", "words"),
+    [
+        ("divided mean", 3, "different numbers of them"),
+        ("divided gradients", 3, "different numbers of them"),
+        ("decay", 1, "some have no example"),
+    ],
+)
+def test_dividing_by_the_replicas_fails_only_on_a_batch_where_it_is_wrong(name, extra, words, mode):
+    form = RIGHT[name]
+    expected = train(tf.distribute.get_strategy(), True, **form, extra=extra + 1)
+    found = train(oracle.mirrored(2), mode == "eager", **form, extra=extra + 1)
+    np.testing.assert_allclose(found, expected, rtol=0, atol=oracle.TOLERANCE)
+    with pytest.raises((ValueError, tf.errors.InvalidArgumentError), match=rf"errors.py:\d+, .*{words}"):
+        train(oracle.mirrored(2), mode == "eager", **form, extra=extra)
+
+
+def accumulate(strategy, is_eager, loss, change=lambda g: g, extra=0, **arguments):
+    """Applies the mean gradient of every two batches, in a function of its own."""
+    keras.utils.set_random_seed(1)
+    accumulation_steps = 2
+    with strategy.scope():
+        model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)])
+        optimizer, weights = keras.optimizers.SGD(0.1), model.trainable_weights
+        optimizer.build(weights)
+        kind = tf.Variable if arguments else keras.Variable
+        totals = [kind(np.zeros(one.shape), dtype="float64", trainable=False, **arguments) for one in weights]
+
+    def add(x, y):
+        with tf.GradientTape() as tape:
+            value = loss(model(x) - tf.reshape(y, [-1, 1]), model)
+        for total, gradient in zip(totals, tape.gradient(value, weights), strict=True):
+            total.assign_add(change(gradient))
+
+    def apply():
+        optimizer.apply([total / accumulation_steps for total in totals], weights)
+        for total in totals:
+            total.assign(tf.zeros_like(total))
+
+    add, apply = (add, apply) if is_eager else map(tf.function, (add, apply))
+    batches = oracle.batched(oracle.regression_data(3 * BATCH_SIZE + extra), BATCH_SIZE)
+    for number, batch in enumerate(strategy.experimental_distribute_dataset(batches)):
+        strategy.run(add, batch)
+        if number % accumulation_steps:
+            strategy.run(apply)
+    return model.get_weights()[0]
+
+
+ON_READ = {"synchronization": tf.VariableSynchronization.ON_READ, "aggregation": tf.VariableAggregation.SUM}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["traced", "eager"])
+@pytest.mark.parametrize("variables", [{}, ON_READ], ids=["keras", "on read"])
+def test_accumulated_gradients_are_followed(variables, mode):
+    run = functools.partial(accumulate, is_eager=mode == "eager", **variables)
+    for form in (
+        {"loss": keras_loss, "extra": 3},
+        {"loss": mean, "change": lambda g: g / replicas(), "extra": 4},
+    ):
+        expected = run(tf.distribute.get_strategy(), **form)
+        np.testing.assert_allclose(run(oracle.mirrored(2), **form), expected, rtol=0, atol=oracle.TOLERANCE)
+    for words, form in (
+        (MEAN, {"loss": mean}),
+        (PENALTY, {"loss": regularized}),
+        (CLIPS, {"loss": keras_loss, "change": lambda g: tf.clip_by_norm(g, 0.1)}),
+        ("different numbers", {"loss": lambda e, m: mean(e, m) / replicas(), "extra": 3}),
+    ):
+        with pytest.raises((ValueError, tf.errors.InvalidArgumentError), match=words):
+            run(oracle.mirrored(2), **form)
+
+
+@pytest.mark.full
+def test_gradients_must_not_be_accumulated_in_a_variable_that_sums_them():
+    with pytest.raises(ValueError, match="the optimizer sums them again"):
+        accumulate(oracle.mirrored(2), True, keras_loss, aggregation=tf.VariableAggregation.SUM)
 
 
 def fit(strategy, reduce):
@@ -165,7 +347,25 @@ def fit(strategy, reduce):
     return model.get_weights()[0]
 
 
+class Scaled:
+    def __init__(self, count):
+        self.factor = 0.3 / count
+
+    def __call__(self, losses):
+        return tf.reduce_mean(losses) * self.factor
+
+
+def divided_by_another_name(losses):
+    n = replicas()
+    loss = tf.reduce_mean(losses)
+    loss /= n
+    return loss
+
+
 PORTED = {
+    "another name": divided_by_another_name,
+    "another factor": lambda losses: tf.reduce_mean(losses) / (3 * replicas()),
+    "attribute": lambda losses: Scaled(replicas())(losses),
     "divided": lambda losses: tf.reduce_mean(losses) / replicas(),
     "multiplied": lambda losses: tf.reduce_mean(losses) * (1.0 / replicas()),
     "size": lambda losses: tf.reduce_sum(losses) / tf.cast(tf.shape(losses)[0] * replicas(), losses.dtype),
@@ -187,6 +387,8 @@ def test_a_keras_step_must_not_scale_by_the_replicas(name):
     [
         lambda losses: tf.reduce_mean(losses) / 2,
         lambda losses: tf.reduce_sum(losses) / (BATCH_SIZE // replicas()) / replicas(),
+        lambda losses: mean_of_two_steps(losses, None),
+        lambda losses: tf.reduce_sum(losses) / (BATCH_SIZE // replicas() * replicas()),
     ],
 )
 def test_a_keras_step_may_use_that_number_otherwise(reduce):

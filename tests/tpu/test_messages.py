@@ -197,6 +197,34 @@ def _step_of_a_loop(loss_of, wrap, strategy):
     return model.get_weights()
 
 
+def _normalized_step(strategy):
+    with strategy.scope():
+        layers = [
+            keras.layers.Dense(2, kernel_initializer=keras.initializers.GlorotUniform(1)),
+            keras.layers.BatchNormalization(),
+        ]
+        model, optimizer = keras.Sequential([keras.Input(ROWS.shape[1:]), *layers]), keras.optimizers.SGD(0.1)
+        optimizer.build(model.trainable_weights)
+
+    def step(x, y):
+        with tf.GradientTape() as tape:
+            loss = tf.nn.compute_average_loss(tf.square(model(x, training=True) - y))
+        optimizer.apply(tape.gradient(loss, model.trainable_weights), model.trainable_weights)
+
+    dataset = tf.data.Dataset.from_tensor_slices((ROWS, LABELS)).batch(8, drop_remainder=True)
+    tf.function(lambda batch: strategy.run(step, batch))(
+        next(iter(strategy.experimental_distribute_dataset(dataset)))
+    )
+    return np.concatenate(list(map(np.ravel, model.get_weights())))
+
+
+@pytest.mark.full
+def test_a_custom_loop_normalizes_over_all_cores():
+    expected = _normalized_step(tf.distribute.get_strategy())
+    # The variance of 8 float32 numbers as a difference of means, which loses a few bits.
+    np.testing.assert_allclose(_normalized_step(strategy_on(4)), expected, rtol=0, atol=1e-5)
+
+
 def _penalty(model):
     return tf.nn.l2_loss(model.trainable_weights[0])
 

@@ -8,6 +8,7 @@ import functools
 import inspect
 import re
 import threading
+import traceback
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
@@ -150,8 +151,11 @@ def intercepting_operations(
 
 
 @contextlib.contextmanager
-def watching_eager_operations(note: Callable[[str, Sequence[Any], Sequence[Any]], None]) -> Iterator[None]:
-    """Calls a function with the type, inputs and outputs of each operation that this thread executes eagerly."""
+def watching_eager_operations(note: Callable[[Any, Sequence[Any], Sequence[Any]], None]) -> Iterator[None]:
+    """Calls a function with the type, inputs and outputs of each operation that this thread executes eagerly.
+
+    For a call of a `tf.function`, it gets the graph instead of a type.
+    """
 
     def callback(
         kind: str,
@@ -161,8 +165,12 @@ def watching_eager_operations(note: Callable[[str, Sequence[Any], Sequence[Any]]
         op_name: str | None = None,
         graph: tf.Graph | None = None,
     ) -> None:
-        if graph is None:
-            note(tf.compat.as_str(kind), inputs, outputs)
+        if graph is not None:
+            return
+        name = tf.compat.as_str(kind)
+        frames = traceback.walk_stack(inspect.currentframe()) if name.startswith("__") else ()
+        callers = (frame.f_locals.get("self") for frame, _ in frames if frame.f_code.co_name == "call_flat")
+        note(getattr(next(callers, None), "graph", None) or name, inputs, outputs)
 
     def copy(_: str, original: Callable[..., Any], arguments: dict[str, Any]) -> Any:
         result = original(**arguments)

@@ -15,6 +15,7 @@ from tfdist_ext.keras_seams import gathered_calls, known_code
 from tfdist_ext.step import replica_state
 from tfdist_ext.step_analysis import draws, planning
 from tfdist_ext.step_analysis import trace as trace_lib
+from tfdist_ext.step_analysis.dataflow import Dataflow
 from tfdist_ext.step_analysis.trace import Trace
 from tfdist_ext.step_analysis.values import Rows, Unknown
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
@@ -98,9 +99,9 @@ def classify(owner: object, function: Callable[..., Any], arguments: list[Any]) 
     known = _verdicts.setdefault(graph, weakref.WeakKeyDictionary()).setdefault(owner, {})
     replica = replica_state.current_replica()
     if key not in known:
-        strategy = None if replica is None else replica.strategy
+        strategy, flow = (None, None) if replica is None else (replica.strategy, replica.recording.flow)
         known[key] = replica_state.outside_of_everything(
-            lambda: _analyze(strategy, function, arguments, is_static)
+            lambda: _analyze(strategy, function, arguments, is_static, flow)
         )
     verdict = known[key]
     if trace := trace_lib.current():
@@ -127,7 +128,11 @@ class _Assignments(keras.StatelessScope):
 
 
 def _analyze(
-    strategy: object, function: Callable[..., Any], arguments: list[Any], is_static: bool
+    strategy: object,
+    function: Callable[..., Any],
+    arguments: list[Any],
+    is_static: bool,
+    flow: Dataflow | None,
 ) -> Verdict:
     scope, traces = _Assignments(), []
 
@@ -142,7 +147,10 @@ def _analyze(
             return _judge_of(trace, tf.convert_to_tensor(function(*inputs)))
 
     verdict = planning.analyze(record, is_static)
-    reads = any(tf.is_symbolic_tensor(tensor) for trace in traces for tensor in trace.graph.external_captures)
+    captures = [tensor for trace in traces for tensor in trace.graph.external_captures]
+    reads = any(
+        tf.is_symbolic_tensor(one) or (flow is not None and flow.node(one).is_local) for one in captures
+    )
     if reads or scope.is_impure or any(trace.interpreter.has_effects for trace in traces):
         return Verdict(logs=[Kind.IMPURE], needs_static_shapes=verdict.needs_static_shapes)
     return verdict

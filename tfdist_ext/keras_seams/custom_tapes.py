@@ -1,26 +1,31 @@
-"""Watches the tapes of custom loops, and reports those that run outside of `strategy.run`."""
+"""Watches the tapes and losses of custom loops, and rejects training outside of `strategy.run`."""
 
 from __future__ import annotations
 
+import inspect
+import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import keras
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import compat
+from tfdist_ext.data import fingerprints
 from tfdist_ext.keras_seams.hooks import hooks_of_running_loop, hooks_outside_of_replicas, is_synchronous
+from tfdist_ext.loop import loop as loops
 from tfdist_ext.step.replica_state import ReplicaState
-from tfdist_ext.step_analysis.replica_scaling import Tape
+from tfdist_ext.step_analysis import dataflow, replica_scaling, source_lines
+from tfdist_ext.step_analysis.replica_scaling import Problem, When
 
 _REMEDY = (
     "To train, move the step into a function, and call it with `strategy.run(step, args=(batch,))` on the batches of "
     "`strategy.experimental_distribute_dataset(dataset)`."
 )
-# Keyed by identity, because variables are not hashable.
-_reported: weakref.WeakValueDictionary[int, tf.Variable] = weakref.WeakValueDictionary()
+_UPDATES = ("apply", "assign_add", "assign_sub", "scatter_add", "scatter_sub")
+# The variables that a worker has differentiated alone. Keyed by identity, because variables are not hashable.
+_differentiated: weakref.WeakValueDictionary[int, tf.Variable] = weakref.WeakValueDictionary()
 
 
 def gradient(replica: ReplicaState | None, compute: Callable[[], Any], target: Any, sources: Any) -> Any:
@@ -33,12 +38,13 @@ def gradient(replica: ReplicaState | None, compute: Callable[[], Any], target: A
     """
     if replica is not None:
         found = compute()
+        _differentiated.clear()
         if (flow := replica.recording.flow) is not None:
-            pairs = zip(tf.nest.flatten(sources), tf.nest.flatten(found), strict=False)
-            flow.table_shapes += [
-                list(one.shape) for one, rows in pairs if isinstance(rows, tf.IndexedSlices)
-            ]
-            replica.recording.tapes.append(Tape(flow.nodes(target), flow.nodes(found)))
+            flow.note_tape(target, sources, found)
+        elif (
+            not tf.executing_eagerly()
+        ):  # A later call of the eager code around this function may be checked.
+            dataflow.note_traced_tape(target, sources, found)
         return found
     leaves = (compat.stored(x) if isinstance(x, keras.Variable) else x for x in tf.nest.flatten(sources))
     mirrored = [x for x in leaves if isinstance(x, compat.MirroredVariable)]
@@ -55,11 +61,61 @@ def gradient(replica: ReplicaState | None, compute: Callable[[], Any], target: A
             ) from error
     # A Keras loop compares the workers itself.
     is_unchecked = not tf.distribute.has_strategy() and hooks_of_running_loop() is None
-    if strategy.extended.num_workers > 1 and is_unchecked and id(mirrored[0]) not in _reported:
-        _reported.update((id(variable), variable) for variable in mirrored)
-        logging.warning(
-            "The gradient of `%s` is computed outside of `strategy.run`, so it is not summed over the workers. "
-            "Applying it leaves them with different weights unless they all read the same batches. %s",
-            *(name, _REMEDY),
-        )
+    if (
+        strategy.extended.num_workers > 1
+        and strategy.match_single_device
+        and is_unchecked
+        and loops.current() is None
+    ):
+        _differentiated.update((id(one), one) for one in mirrored if not fingerprints.is_excluded(one))
     return compute()
+
+
+def check_update(variable: object) -> None:
+    """Raises `ValueError` if a worker applies its own gradient to a variable outside of replicas and Keras loops."""
+    if id(variable) not in _differentiated or loops.current() is not None:
+        return
+    if any(frame.f_code.co_name in _UPDATES for frame, _ in traceback.walk_stack(inspect.currentframe())):
+        raise ValueError(
+            f"`{_differentiated[id(variable)].name.partition(':')[0]}` is updated at {source_lines.current_line()} "
+            "with a gradient that was computed outside of `strategy.run`, and so is not summed over the workers. "
+            f"{_REMEDY} To train each worker's copy alone, pass `match_single_device=False` to the strategy."
+        )
+
+
+def gathered_loss(replica: ReplicaState, loss: Callable[..., Any], *arguments: Any) -> Any:
+    """Computes a loss of gathered arguments. In a custom loop, checks what else it has read."""
+    if (flow := replica.recording.flow) is None:
+        return loss(*arguments)
+    flow.note_collective(tf.nest.flatten(arguments), dataflow.COLLECTIVE, ())
+    for node in flow.nodes(value := loss(*arguments)):
+        reject(replica, replica_scaling.of_gathered_loss(node))
+    return value
+
+
+def reject(replica: ReplicaState, problems: Iterable[Problem]) -> list[tf.Operation]:
+    """Raises the first problem that applies. In a graph, returns the assertions for those that depend on the batch.
+
+    Raises:
+        ValueError: The step differs from one device.
+    """
+    messages: dict[When, str] = {}
+    for message, when in problems:
+        messages.setdefault(
+            when,
+            f'The function passed to `strategy.run` differs from one device. {message} See "Custom loops" in '
+            "docs/guides/custom-steps.md. To run it as `tf.distribute` does, pass `match_single_device=False` to the "
+            "strategy.",
+        )
+        if when is When.ALWAYS:
+            raise ValueError(messages[when])
+    assertions = []
+    for when, message in messages.items() if replica.rows is not None else ():
+        with tf.device("/device:CPU:0"):  # Assertions read their conditions there.
+            fewest, most = tf.reduce_min(replica.rows), tf.reduce_max(replica.rows)
+            is_right = (fewest == most) | ((fewest > 0) & (when is When.EMPTY))
+            if not tf.executing_eagerly():
+                assertions.append(tf.raw_ops.Assert(condition=is_right, data=[message]))
+            elif not is_right:
+                raise ValueError(message)
+    return assertions

@@ -15,11 +15,10 @@ from collections.abc import Callable
 
 import keras
 import tensorflow as tf
-from absl import logging
 
 from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
-from tfdist_ext.keras_seams import adjustments, batch_functions, metrics, whole_batch
+from tfdist_ext.keras_seams import adjustments, batch_functions, custom_tapes, metrics, whole_batch
 from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
 from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.padding import Unmaskable
@@ -28,11 +27,6 @@ from tfdist_ext.step_analysis import trace as trace_lib
 from tfdist_ext.step_analysis.verdict import Kind
 
 _MEANS = ("sum_over_batch_size", "mean", "mean_with_sample_weight")
-_IMPURE_IN_CUSTOM_LOOP = (
-    "The loss `%s` reads a tensor that is not one of its arguments, or assigns a variable. In a custom loop only its "
-    "arguments are gathered, so the result is wrong if that tensor or variable depends on the batch. Compute that term "
-    "outside of the loss, with `tfdist_ext.batch.global_sum` or `global_mean`."
-)
 
 
 def install() -> None:
@@ -195,11 +189,8 @@ def _weighted_loss(
             value = tf.math.divide_no_nan(value, share) if kind is Kind.SUM else value
             return value if replica.weighs_total else value * share
     given = [y_true, y_pred] if sample_weight is None else [y_true, y_pred, sample_weight]
-    if kind is Kind.IMPURE and not replica.weighs_total:
-        logging.log_first_n(logging.WARNING, _IMPURE_IN_CUSTOM_LOOP, 1, loss.name)
-    return whole_batch.loss_on_all_rows(
-        replica, loss.name, lambda *whole: original(loss, *whole), given, verdict
-    )
+    function = functools.partial(custom_tapes.gathered_loss, replica, functools.partial(original, loss))
+    return whole_batch.loss_on_all_rows(replica, loss.name, function, given, verdict)
 
 
 def _loss_of_any_kind_in_a_round(replica, kind, original, loss, y_true, y_pred, sample_weight):

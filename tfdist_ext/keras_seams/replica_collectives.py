@@ -17,9 +17,8 @@ from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams.hooks import hooks_of
 from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.plan import Communicates
-from tfdist_ext.step_analysis import annotate
+from tfdist_ext.step_analysis import annotate, dataflow
 from tfdist_ext.step_analysis import trace as trace_lib
-from tfdist_ext.step_analysis.dataflow import Origin
 
 
 class _Ours(threading.local):
@@ -46,7 +45,9 @@ def _calling(original, *args):
     finally:
         _ours.depth -= 1
     if (replica := replica_state.current_replica()) is not None and (flow := replica.recording.flow):
-        flow.define(tf.nest.flatten(result, expand_composites=True), Origin.ALL_REPLICAS)
+        is_sum = any(isinstance(one, (str, tf.distribute.ReduceOp)) and not _is_mean(one) for one in args)
+        kind = dataflow.SUM_OVER_REPLICAS if is_sum else dataflow.COLLECTIVE
+        flow.note_collective(tf.nest.flatten(result, expand_composites=True), kind, args)
     return result
 
 

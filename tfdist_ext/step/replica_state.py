@@ -22,7 +22,6 @@ from tfdist_ext.step.cores import Cores
 from tfdist_ext.step.padding import Padding
 from tfdist_ext.step.rules import Rule
 from tfdist_ext.step_analysis.dataflow import Dataflow
-from tfdist_ext.step_analysis.replica_scaling import Tape
 from tfdist_ext.step_analysis.verdict import Kind, Verdict
 
 _T = TypeVar("_T")
@@ -51,7 +50,6 @@ class Recording:
         rules: There, by `id`, the rules of metric variables whose changes are not summed.
         calls_collectives: There, whether the step has called a collective.
         flow: In a custom loop that is checked, what it has computed; else None.
-        tapes: There, the calls of `tape.gradient`.
     """
 
     is_whole: bool = False
@@ -71,7 +69,6 @@ class Recording:
     rules: dict[int, Rule] = dataclasses.field(default_factory=dict)
     calls_collectives: bool = False
     flow: Dataflow | None = None
-    tapes: list[Tape] = dataclasses.field(default_factory=list)
 
 
 # `Final` and not frozen: a strategy's subclass may adjust the result of `state_of_this_replica`.

@@ -1,40 +1,69 @@
 """Finds the code of a custom loop whose sum over the replicas is not the result of one device.
 
-The step of a custom loop runs as it is written, and its gradients are summed. Only forms that are certainly wrong are
-reported, because a loop that was written for `tf.distribute` must keep working.
+The step of a custom loop runs as it is written, and its gradients are summed. A loss must therefore be linear in its
+sums over examples, and everything else in it must be divided among the replicas.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import enum
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import NamedTuple
 
-from tfdist_ext.graph_walk import reachable
-from tfdist_ext.step_analysis.dataflow import Node, Origin
+import tensorflow as tf
 
-NAMES_REPLICAS = re.compile(r"replicas|n(um)?_(workers|devices|gpus)|world_size", re.IGNORECASE)
+from tfdist_ext import compat
+from tfdist_ext.graph_walk import USES_ONLY_SHAPE, VIEWS, reachable
+from tfdist_ext.step_analysis import dataflow, replica_counts
+from tfdist_ext.step_analysis.dataflow import Form, Node, Origin, Tape
+
+_COLLECTIVES = (dataflow.COLLECTIVE, dataflow.SUM_OVER_REPLICAS)
 _DIVISIONS = ("Div", "DivNoNan", "RealDiv")
 _PRODUCTS = ("Mul", "MulNoNan", *_DIVISIONS)
 _SUMS = ("Add", "AddN", "AddV2", "Sub")
-_LINEAR = (*_SUMS, "Cast", "Identity", "IdentityN", "Mean", "Neg", "Pack", "Reshape", "Squeeze", "Sum")
-_CURVED = ("Exp", "Log", "Pow", "Rsqrt", "Sqrt", "Square")
-_CLIPPING = ("ClipByValue", "L2Loss", "Maximum", "Minimum", "Rsqrt", "Sign", "Sqrt")
-_LITERAL_FACTOR = re.compile(r"(?<![\w.])(\d*\.?\d+)\.?\s*\*(?!\*)|(?<!\*)[*/]=?\s*(\d*\.?\d+)(?![\w])")
+_SELECTIONS = ("Select", "SelectV2")
+_COPIES = (*VIEWS, "Branches", "Cast", "CheckNumerics", "EnsureShape")
+_LINEAR = (
+    *(*_SUMS, *_COPIES, *_SELECTIONS, *dataflow.SLICING),
+    *("BiasAdd", "BroadcastTo", "ConcatV2", "Cumsum", "Mean", "Neg", "Pack", "Sum", "Tile", "Transpose"),
+)
+_BILINEAR = (*_PRODUCTS, "BatchMatMulV2", "Einsum", "MatMul")
+_CLIPPING = ("ClipByValue", "EuclideanNorm", "L2Loss", "Maximum", "Minimum", "Rsqrt", "Sign", "Sqrt", "Tanh")
 
 _MEAN = (
     "Each replica averages its own examples {}, so the summed gradients are too large. Pass the loss of each "
     "example to `tf.nn.compute_average_loss`, or use a `keras.losses.Loss`. With a mask, divide by "
     "`tfdist_ext.batch.global_sum(mask)`."
 )
+_UNEQUAL = (
+    "Each replica averages its own examples {}, and the replicas have different numbers of them in this batch, so "
+    "dividing by the number of replicas weights them wrongly. Pass the loss of each example to "
+    "`tf.nn.compute_average_loss` instead."
+)
+_EMPTY = (
+    "Each replica adds an equal part of a term {}, but some have no example of this batch and add nothing. Add the "
+    "term to the loss through `tf.nn.scale_regularization_loss`, or pass `drop_remainder=True` to `batch`."
+)
+_TWICE = (
+    "Each replica divides its loss by the number of replicas {}, but Keras losses and `tf.nn.compute_average_loss` "
+    "are divided among them already. Remove that factor."
+)
 _STATISTIC = (
     "Each replica computes a nonlinear function of a sum or mean of its own examples {}. Reduce with "
     "`tfdist_ext.batch.global_sum` or `global_mean`."
 )
+_NORMALIZES = (
+    f"{_STATISTIC} Call `BatchNormalization` outside of `tf.cond`, `tf.while_loop` and nested `tf.function`s."
+)
+_PAIRS = "Each replica compares only its own examples with each other {}. Call `tfdist_ext.batch.gather` before that."
+_OPAQUE = (
+    "Each replica reduces its own examples in Python {}, which cannot be analyzed. Return a loss per example."
+)
 _PENALTY = (
-    "Each replica adds a regularization term to its loss {}. Pass that term through "
+    "Each replica adds a regularization term to its loss {}, or a loss of the global batch. Pass that term through "
     "`tf.nn.scale_regularization_loss`."
 )
 _DECAY = (
@@ -45,17 +74,50 @@ _CLIPS = (
     "Each replica clips or normalizes its own gradient {}. To clip their sum, pass `clipnorm`, `global_clipnorm` or "
     "`clipvalue` to the optimizer."
 )
+_SUMMED = (
+    "The gradients are summed over the replicas {}, and the optimizer sums them again. Pass it each replica's own. "
+    "To accumulate them, use variables with `synchronization=tf.VariableSynchronization.ON_READ`."
+)
 _ASSIGNS = (
     "Each replica assigns `{}` from its own examples {}, so the copies of that variable diverge. Assign the result "
     "of `tfdist_ext.batch.global_sum` or `global_mean`."
 )
 
 
-class Tape(NamedTuple):
-    """One call of `tape.gradient`."""
+class When(enum.Enum):
+    """The batches on which a form is wrong."""
 
-    targets: Sequence[Node]
-    gradients: Sequence[Node]
+    ALWAYS = enum.auto()
+    UNEQUAL = enum.auto()
+    """Those of which the replicas have different numbers of examples."""
+    EMPTY = enum.auto()
+    """Those of which a replica has no example."""
+
+
+class Problem(NamedTuple):
+    """A form that differs from one device."""
+
+    message: str
+    when: When = When.ALWAYS
+
+
+class _Term(NamedTuple):
+    """A part of a loss, with the outermost nonlinear function and any division by the replicas that enclose it."""
+
+    node: Node
+    curve: Node | None
+    is_divided: bool
+
+
+def is_accumulation(variable: tf.Variable, value: Node) -> bool:
+    """Returns whether a variable is assigned gradients of a loss that does not depend on it."""
+    targets = [target for tape in _tapes_of([value]) for target in tape.targets]
+    handle = compat.tensor_id(variable.handle) if targets else None
+    return bool(targets) and all(one.handle != handle for one in reachable(targets, lambda node: node.inputs))
+
+
+def _tapes_of(values: Sequence[Node]) -> list[Tape]:
+    return list(dict.fromkeys(node.tape for node in _since_tapes(values) if node.tape is not None))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -70,117 +132,276 @@ class Rules:
     num_replicas: int
     num_examples: int | None
 
-    def of_application(self, applied: Sequence[Node], tapes: Sequence[Tape]) -> Iterator[str]:
+    def of_application(self, applied: Sequence[Node]) -> Iterator[Problem]:
         """Yields what is wrong with the gradients that an optimizer receives."""
-        # A gradient penalty takes the norm of an inner tape's result, which the outer tape's result hides.
-        raw = {node for tape in tapes for node in tape.gradients}
-        above = reachable(applied, lambda node: () if node in raw else node.inputs)
+        above = _since_tapes(applied)
         users: dict[Node, list[Node]] = {}
         for node in above:
-            for operand in () if node in raw else node.inputs:
+            for operand in () if node.tape else node.inputs:
                 users.setdefault(operand, []).append(node)
-        used = [tape for tape in tapes if not set(above).isdisjoint(tape.gradients)]
-        for tape in used:
-            changes = [one for one in reachable(tape.gradients, lambda n: users.get(n, ())) if one not in raw]
+
+        def after(nodes: Sequence[Node]) -> list[Node]:
+            return [one for one in reachable(nodes, lambda node: users.get(node, ())) if not one.tape]
+
+        for tape in _tapes_of(applied):
+            changes = after([node for node in above if node.tape is tape])
+            handles = {one.handle for one in reachable(tape.targets, lambda node: node.inputs)}
+            # One device would clip the gradient of a single example too.
+            has_batch = any(one.form is Form.ROWS for one in reachable(tape.targets, _until_one_example))
+            is_divided, is_weighted = any(map(self._divides, changes)), any(map(_has_share, changes))
             for node in changes:
-                # Several tapes can each have one example, whose gradient one device would clip too.
-                if node.kind in _CLIPPING and len(used) == 1:
-                    yield _CLIPS.format(_place(node))
-                elif node.kind in _SUMS and any(map(self._is_penalty, node.inputs)):
-                    yield _DECAY.format(_place(node))
-            if not any(map(self._divides, changes)):
-                yield from self._of_loss(tape.targets)
+                if node.kind in _CLIPPING and node.is_local and has_batch:
+                    yield _problem(_CLIPS, node)
+                elif node.kind in _SUMS:
+                    for term in node.inputs:
+                        if self._is_repeated(term) and not handles.isdisjoint(_handles(term)):
+                            yield from self._of_repeated(
+                                term, node, any(map(self._divides, after([node]))), _DECAY
+                            )
+                elif node.kind == dataflow.SUM_OVER_REPLICAS:
+                    if not (is_divided or is_weighted):
+                        yield _problem(_SUMMED, node)
+            if any(node.kind == dataflow.SUM_OVER_REPLICAS for node in changes):
+                is_divided = is_weighted = False
+            if not is_weighted:
+                yield from self._of_loss(tape.targets, is_divided)
+            yield from _of_examples(tape.targets)
 
-    def of_assignment(self, name: str, value: Node, tapes: Sequence[Tape]) -> Iterator[str]:
-        """Yields what is wrong with assigning a mirrored variable. It may hold the state of examples, or gradients."""
-        if Origin.EXAMPLES in value.origin and not self._has_examples(value):
-            sources = set(reachable([value], lambda node: node.inputs))
-            if all(sources.isdisjoint(tape.gradients) for tape in tapes):
-                yield _ASSIGNS.format(name, _place(value))
+    def of_assignment(self, name: str, value: Node) -> Iterator[Problem]:
+        """Yields what is wrong with assigning a mirrored variable something other than gradients."""
+        if Origin.EXAMPLES in value.origin and value.form is not Form.ROWS:
+            yield Problem(_ASSIGNS.format(name, _place(value)))
 
-    def _of_loss(self, targets: Sequence[Node]) -> Iterator[str]:
-        """Follows a loss down to its reductions over examples. Each step has the enclosing nonlinear function."""
-        problems: list[str] = []
+    def of_accumulation(self, value: Node) -> Iterator[Problem]:
+        """Yields the problems that depend on the current batch. The others depend on how the variable is applied."""
+        if not any(map(_has_share, _since_tapes([value]))):
+            for tape in _tapes_of([value]):
+                yield from (one for one in self._of_loss(tape.targets, True) if one.when is not When.ALWAYS)
 
-        def operands(step: tuple[Node, Node | None]) -> list[tuple[Node, Node | None]]:
-            node, curve = step
-            if not node.is_local or self._has_examples(node):
+    def _of_loss(self, targets: Sequence[Node], is_divided: bool) -> Iterator[Problem]:
+        """Follows a loss down to its reductions over examples."""
+        problems: list[Problem] = []
+
+        def operands(term: _Term) -> list[_Term]:
+            node, curve, is_divided = term
+            if node.form is not Form.VALUE or (node.kind == "StopGradient" and curve is None):
                 return []
-            local = [one for one in node.inputs if one.is_local]
-            reduces = node.kind in ("Mean", "Sum") and self._has_examples(node.inputs[0])
-            if curve is not None and (reduces or self._divides(node)):
-                problems.append(_STATISTIC.format(_place(curve)))
-            elif self._divides(node) or (reduces and self._divides(node.inputs[0])):
-                pass
-            elif (reduces and node.kind == "Mean") or self._divides_by_count(node):
-                problems.append(_MEAN.format(_place(node)))
-            elif node.kind in _SUMS and any(map(self._is_penalty, node.inputs)):
-                problems.append(_PENALTY.format(_place(node)))
-            elif node.kind in _CURVED:
-                return [(one, curve or node) for one in local]
-            elif node.kind in _LINEAR or (node.kind in _PRODUCTS and len(local) == 1):
-                return [(one, curve) for one in local]
-            return []
+            if self._divides_again(node):
+                problems.append(_problem(_TWICE, node))
+            is_divided = is_divided or self._divides(node)
+            values = [one for one in node.inputs[node.kind in _SELECTIONS :] if one.form is Form.VALUE]
+            if _reduces(node) or _has_share(node) or self._is_times_size(node):
+                if curve is not None or node.kind in ("EuclideanNorm", "Max", "Min", "Prod"):
+                    problems.append(_problem(_STATISTIC, curve or node))
+                elif node.kind == "EagerPyFunc":
+                    problems.append(_problem(_OPAQUE, node))
+                elif node.kind == "Mean" and not _has_share(node.inputs[0]):
+                    problems.append(_of_mean(node, is_divided or self._divides(node.inputs[0])))
+                elif node.kind == "Sum" and self._divides_by_count(node.inputs[0]):
+                    problems.append(_of_mean(node.inputs[0], is_divided or self._divides(node.inputs[0])))
+                return []
+            if self._divides_by_count(node) and _is_statistic(node.inputs[0]) and curve is None:
+                problems.append(_of_mean(node, is_divided))
+                return []
+            if node.kind in (*_SUMS, "Branches") and curve is None and _is_statistic(node):
+                for one in filter(self._is_repeated, node.inputs):
+                    problems.extend(self._of_repeated(one, node, is_divided, _PENALTY))
+            is_linear = node.kind in _LINEAR or node.kind.startswith(("TensorList", "Optional"))
+            if node.kind in _BILINEAR:
+                others = node.inputs[1:] if node.kind in _DIVISIONS else [] if len(values) < 2 else values
+                is_linear = not (others and all(map(_is_statistic, others)))
+            return [_Term(one, curve or (None if is_linear else node), is_divided) for one in values]
 
-        roots: list[tuple[Node, Node | None]] = [(target, None) for target in targets]
-        reachable(roots, operands)
+        reachable([_Term(target, None, is_divided) for target in targets], operands)
         yield from problems
+        for target in filter(self._is_repeated, targets):
+            yield from self._of_repeated(target, target, is_divided, _PENALTY)
 
-    def _has_examples(self, node: Node) -> bool:
-        """Returns whether a tensor may have a batch axis."""
-        size, shape = self.num_examples, node.shape
-        is_multiple = bool(size and shape and shape[0] and shape[0] % size == 0)
-        return node.is_local and (None in shape or size in shape or is_multiple)
+    def _is_times_size(self, node: Node) -> bool:
+        """Returns whether a product has the size of this replica's batch as a factor, perhaps over the global one."""
+        if node.kind != "Mul":
+            return False
+        ratios = (
+            self.num_examples / one.constant for one in node.inputs if one.constant and self.num_examples
+        )
+        is_static = any(_equals(ratio, max(1, round(ratio))) for ratio in ratios) and _mentions_size(node)
+        return is_static or any(one.form is Form.SIZE for one in node.inputs)
+
+    def _divides_again(self, node: Node) -> bool:
+        """Returns whether a product certainly divides a loss by the number of replicas that has its share already."""
+        number = self.num_replicas if node.kind in _DIVISIONS else 1 / self.num_replicas
+        if node.kind not in _PRODUCTS or not any(_equals(one.constant, number) for one in node.inputs):
+            return False
+        terms = reachable(node.inputs, lambda one: one.inputs if one.kind in (*_SUMS, *_COPIES) else ())
+        is_weighted = any(one.form is Form.VALUE and _has_share(one) for one in terms)
+        return is_weighted and replica_counts.exponents_at(node.line()) == {-1}
 
     def _divides_by_count(self, node: Node) -> bool:
-        """Returns whether a sum is divided by a number of this replica's examples or tokens."""
+        """Returns whether a value is divided by a number of this replica's examples or tokens."""
         if node.kind not in _DIVISIONS or not node.inputs[0].is_local:
             return False
         divisor = node.inputs[1]
-        is_size = divisor.constant == self.num_examples and re.search(r"shape|len\(|size\(", _text(node))
-        return divisor.is_local or (divisor.constant is not None and bool(is_size))
+        if divisor.constant is not None:
+            return divisor.constant == self.num_examples and _mentions_size(node)
+        return (divisor.form is Form.SIZE or _is_statistic(divisor)) and not divisor.shape
 
     def _divides(self, node: Node) -> bool:
-        """Returns whether a product scales by the replica's share of the batch, or by the number of replicas."""
+        """Returns whether a product divides by the number of replicas."""
         if node.kind not in _PRODUCTS:
             return False
         factors = node.inputs[1:] if node.kind in _DIVISIONS else node.inputs
-        if any(Origin.ALL_REPLICAS in one.origin and not one.is_local for one in factors):
-            return True
-        if NAMES_REPLICAS.search(_text(node)) or self._has_replica_count(node):
-            return True
-        counts = [one for one in factors if node.kind in _DIVISIONS or not one.is_local]
-        return any(map(self._has_replica_count, _scalar_sources(counts)))
+        scalars = [
+            one
+            for one in factors
+            if not (one.is_local and node.kind not in _DIVISIONS) and one.form is not Form.ROWS
+        ]
+        if not scalars:
+            return False
+        exponents = replica_counts.exponents_at(line := node.line())
+        if min(exponents, default=0) < 0:
+            # The line can have other products too.
+            constants = [one.constant for one in scalars if one.constant]
+            return max(exponents) < 0 or not any(replica_counts.is_explained(line, one) for one in constants)
+        sources = reachable(scalars, lambda one: () if one.shape or one.form is Form.VALUE else one.inputs)
+        return any(map(self._has_replica_count, (node, *sources)))
 
     def _has_replica_count(self, node: Node) -> bool:
-        """Returns whether a product has that number or its inverse as an operand, and not as a literal."""
-        if node.kind not in _PRODUCTS:
-            return False
+        """Returns whether a product has that number or its inverse as an operand, for no other visible reason."""
         numbers = (self.num_replicas, 1 / self.num_replicas)
-        found = [one.constant for one in node.inputs if any(_equals(one.constant, n) for n in numbers)]
-        if not found or NAMES_REPLICAS.search(text := _text(node)):
-            return bool(found)
-        literals = [float(before or after) for before, after in _LITERAL_FACTOR.findall(text)]
-        return not all(any(_equals(one, literal) for literal in literals) for one in found)
-
-    def _is_penalty(self, node: Node) -> bool:
-        """Returns whether a term depends on variables alone, and is not divided among the replicas."""
-        if node.origin != Origin.WEIGHTS:
+        if node.kind not in _PRODUCTS or not any(
+            _equals(one.constant, n) for one in node.inputs for n in numbers
+        ):
             return False
-        sources = reachable([node], lambda one: () if one.kind == "StopGradient" else one.inputs)
-        return any(one.kind == "ReadVariableOp" for one in sources) and not any(map(self._divides, sources))
+        line = node.line()
+        return any(replica_counts.exponents_at(line)) or not replica_counts.is_explained(
+            line, self.num_replicas
+        )
+
+    def _is_repeated(self, node: Node) -> bool:
+        """Returns whether a term with a gradient is the same on all replicas, and not weighted by their shares."""
+        if node.is_local or Origin.WEIGHTS not in node.origin or Origin.SHARE in node.origin:
+            return False
+        return any(
+            one.kind in (*_COLLECTIVES, "ReadVariableOp") and Origin.WEIGHTS in one.origin
+            for one in _differentiated(node)
+        )
+
+    def _of_repeated(self, term: Node, place: Node, is_divided: bool, message: str) -> Iterator[Problem]:
+        if is_divided or any(map(self._divides, _differentiated(term))):
+            yield _problem(_EMPTY, place, When.EMPTY)
+        else:
+            yield _problem(message, place)
 
 
-def _scalar_sources(nodes: Sequence[Node]) -> list[Node]:
-    return reachable(nodes, lambda node: () if node.shape else node.inputs)
+def of_gathered_loss(result: Node) -> Iterator[Problem]:
+    """Yields what is wrong with a loss of gathered arguments. Weighted by shares, it may only add local means."""
+
+    def operands(node: Node) -> Sequence[Node]:
+        local = [one for one in node.inputs if one.form in (Form.ROWS, Form.VALUE)]
+        is_scaled = (
+            node.kind in _PRODUCTS and len(local) == 1 and (node.kind == "Mul" or local[0] is node.inputs[0])
+        )
+        return local if (node.kind in _LINEAR or is_scaled) and not _reduces(node) else ()
+
+    for node in reachable([result], operands) if Origin.EXAMPLES in result.origin else ():
+        if not operands(node) and not (node.kind == "Mean" and _reduces(node)):
+            yield Problem(
+                f"A Keras loss reads a tensor of the replica's own examples {_place(node)}, which is not one of its "
+                "arguments. Pass it in `y_true` or `y_pred`, or reduce it with `tfdist_ext.batch.global_sum` or "
+                "`global_mean`."
+            )
+
+
+def _of_examples(targets: Sequence[Node]) -> Iterator[Problem]:
+    """Yields where the loss of an example depends on the other examples of its replica."""
+
+    def operands(node: Node) -> Sequence[Node]:
+        return [
+            one for one in node.inputs if one.is_local and not one.tape and one.kind not in USES_ONLY_SHAPE
+        ]
+
+    nodes = [one for one in reachable(targets, operands) if one.form is Form.ROWS]
+    for node in nodes:
+        rows = [one for one in node.inputs if one.form is Form.ROWS and len(one.shape) == 2]
+        if node.kind in ("Einsum", "MatMul") and len(rows) == len(node.shape) == 2:
+            if node.shape == (rows[0].shape[0], rows[1].shape[0]) and (
+                node.kind == "MatMul" or node.shape != rows[0].shape
+            ):
+                yield _problem(_PAIRS, node)
+    # A mean that is only added to the loss of each example is weighted with those.
+    curved = [
+        one
+        for one in nodes
+        if one.kind not in _LINEAR and not (one.kind in _PRODUCTS and len(operands(one)) < 2)
+    ]
+    for node in reachable(curved, operands):
+        if node.kind == "Mean" and _reduces(node) and Origin.EXAMPLES in node.origin:
+            yield _problem(_NORMALIZES, node)
+
+
+def _of_mean(node: Node, is_divided: bool) -> Problem:
+    is_masked = node.kind in _DIVISIONS and node.inputs[1].form is Form.VALUE
+    return _problem(_UNEQUAL, node, When.UNEQUAL) if is_divided and not is_masked else _problem(_MEAN, node)
+
+
+def _since_tapes(values: Sequence[Node]) -> list[Node]:
+    # A gradient penalty takes the norm of an inner tape's result, which the outer tape's result hides.
+    return reachable(values, lambda node: () if node.tape or node.kind in USES_ONLY_SHAPE else node.inputs)
+
+
+def _differentiated(term: Node) -> list[Node]:
+    return reachable([term], lambda one: () if one.kind in (*_COLLECTIVES, "StopGradient") else one.inputs)
+
+
+def _handles(term: Node) -> list[Hashable]:
+    return [one.inputs[0].handle for one in _differentiated(term) if one.kind == "ReadVariableOp"]
+
+
+def _until_one_example(node: Node) -> Sequence[Node]:
+    return (
+        ()
+        if node.form is Form.SIZE
+        or (node.kind in dataflow.SLICING and _has_rows(node) and node.form is Form.VALUE)
+        else node.inputs
+    )
+
+
+def _has_rows(node: Node) -> bool:
+    return any(one.form is Form.ROWS for one in node.inputs)
+
+
+def _reduces(node: Node) -> bool:
+    return node.kind in dataflow.REDUCING and node.form is Form.VALUE and _has_rows(node)
+
+
+def _is_statistic(node: Node) -> bool:
+    """Returns whether a value is computed from a reduction over the replica's examples."""
+    return any(map(_reduces, reachable([node], lambda one: one.inputs if one.form is Form.VALUE else ())))
+
+
+def _has_share(node: Node) -> bool:
+    """Returns whether a product is weighted by the replica's share of the examples or tokens of the global batch."""
+    if node.kind not in _PRODUCTS:
+        return False
+    factors = node.inputs[1:] if node.kind in _DIVISIONS else node.inputs
+    if any(one.origin & (Origin.ALL_REPLICAS | Origin.SHARE) and not one.is_local for one in factors):
+        return True
+    sources = reachable(factors, lambda one: one.inputs if one.kind in _COPIES else ())
+    return node.kind == "Mul" and any(
+        one.kind in _DIVISIONS and not one.shape and _has_share(one) for one in sources
+    )
+
+
+def _mentions_size(node: Node) -> bool:
+    return (line := node.line()) is not None and bool(re.search(r"\b(shape|len\(|size\()", line.text))
 
 
 def _equals(constant: float | None, number: float) -> bool:
     return constant is not None and math.isclose(constant, number, rel_tol=1e-3)
 
 
-def _text(node: Node) -> str:
-    return "" if (line := node.line()) is None else line.text
+def _problem(message: str, node: Node, when: When = When.ALWAYS) -> Problem:
+    return Problem(message.format(_place(node)), when)
 
 
 def _place(node: Node) -> str:

@@ -18,6 +18,7 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.collectives import StreamAbandoned, buckets
 from tfdist_ext.collectives import local as local_sums
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset, leaders_batches
+from tfdist_ext.keras_seams import custom_tapes
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import custom_loops, local_devices
@@ -289,6 +290,7 @@ class SynchronousExtended(_Extended):
         return results
 
     def _update(self, var, fn, args, kwargs, group):
+        custom_tapes.check_update(var)
         local = self._updating_replica
         if local is None:
             return super()._update(var, fn, args, kwargs, group)

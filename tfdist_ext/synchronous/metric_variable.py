@@ -11,6 +11,7 @@ from __future__ import annotations
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.synchronous import custom_loops
 
 
 class MetricVariable(compat.SyncOnReadVariable, compat.ScalarConversions):
@@ -64,7 +65,8 @@ class MetricVariable(compat.SyncOnReadVariable, compat.ScalarConversions):
             getattr(component, operation)(part)
         return self._get_cross_replica() if read_value else None
 
-    def _note_replica_write(self) -> None:
+    def _note_replica_write(self, value: object) -> None:
+        custom_loops.check_assignment(self, value)
         # Written by the user's own replica function, not by our apply: from now on replicas hold parts.
         if self._is_sum() and not compat.in_replica_update_context():
             self.become_parts()
@@ -73,21 +75,21 @@ class MetricVariable(compat.SyncOnReadVariable, compat.ScalarConversions):
         """See `tf.Variable.assign`."""
         if self._in_plain_cross_replica_context():
             return self._assign_everywhere("assign", value, read_value)
-        self._note_replica_write()
+        self._note_replica_write(value)
         return super().assign(value, use_locking, name, read_value)
 
     def assign_add(self, value, use_locking=False, name=None, read_value=True):
         """See `tf.Variable.assign_add`."""
         if self._in_plain_cross_replica_context():
             return self._assign_everywhere("assign_add", value, read_value)
-        self._note_replica_write()
+        self._note_replica_write(value)
         return super().assign_add(value, use_locking, name, read_value)
 
     def assign_sub(self, value, use_locking=False, name=None, read_value=True):
         """See `tf.Variable.assign_sub`."""
         if self._in_plain_cross_replica_context():
             return self._assign_everywhere("assign_sub", value, read_value)
-        self._note_replica_write()
+        self._note_replica_write(value)
         return super().assign_sub(value, use_locking, name, read_value)
 
     def _gather_saveables_for_checkpoint(self):

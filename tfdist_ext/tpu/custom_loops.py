@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -10,30 +11,37 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
-from tfdist_ext.step_analysis.dataflow import Dataflow, Origin
-from tfdist_ext.step_analysis.replica_scaling import Rules, Tape
+from tfdist_ext.step_analysis import dataflow
+from tfdist_ext.step_analysis.replica_scaling import Rules, When
 from tfdist_ext.tpu import failures
 
-_COLLECTIVES = ("AllToAll", "CrossReplicaSum")
-# For each step that is being traced: the target and the result of each call of `tape.gradient`.
-_steps: list[list[tuple[Any, Any]]] = []
+_is_watching = contextvars.ContextVar("is_watching", default=False)
 
 
 @contextlib.contextmanager
 def watching() -> Iterator[None]:
-    """Encloses a call of `strategy.run`, in which `check_application` then applies."""
+    """Encloses a call of `strategy.run`, in which `check_application` applies and batch statistics are global."""
     _install()
-    _steps.append([])
+    token = _is_watching.set(True)
     try:
-        yield
+        with compat.intercepting_operations((compat.BATCH_MOMENTS,), _global_moments):
+            yield
     finally:
-        _steps.pop()
+        _is_watching.reset(token)
+
+
+def _global_moments(_: str, original: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+    if replica_state.current_replica() is not None:  # A Keras step.
+        return original(**arguments)
+    with compat.replaced(arguments["self"], synchronized=True):
+        return original(**arguments)
 
 
 def check_application(application: Application, num_cores: int) -> None:
     """Raises `ValueError` if the summed gradients of a watched step are certainly wrong."""
-    if not _steps:
+    if not _is_watching.get():
         return
     graph = tf.compat.v1.get_default_graph()
     operations, captured = graph.get_operations(), {inner.op for _, inner in graph.captures}
@@ -42,14 +50,17 @@ def check_application(application: Application, num_cores: int) -> None:
         "TPUReplicatedInput" if any(op.type == "TPUReplicatedInput" for op in operations) else "Placeholder"
     )
     inputs = (op.outputs[0] for op in operations if op.type == kind and op not in captured)
-    flow = Dataflow([tensor for tensor in inputs if tensor.dtype != tf.resource])
-    flow.define([op.outputs[0] for op in operations if op.type in _COLLECTIVES], Origin.ALL_REPLICAS)
-    tapes = [Tape(flow.nodes(target), flow.nodes(gradients)) for target, gradients in _steps[-1]]
-    applied = flow.nodes(list(application.gradients))
-    for problem in Rules(num_cores, flow.num_examples).of_application(applied, tapes):
-        raise ValueError(
-            f"The function passed to `strategy.run` differs from one device. {problem} {failures.WAY_BACK}"
-        )
+    flow = dataflow.Dataflow([tensor for tensor in inputs if tensor.dtype != tf.resource])
+    for op in operations:
+        if op.type in ("AllToAll", "CrossReplicaSum"):
+            flow.note_collective(op.outputs, dataflow.COLLECTIVE, op.inputs[0])
+    for message, when in Rules(num_cores, flow.num_examples).of_application(
+        flow.nodes(list(application.gradients))
+    ):
+        if when is When.ALWAYS:
+            raise ValueError(
+                f"The function passed to `strategy.run` differs from one device. {message} {failures.WAY_BACK}"
+            )
 
 
 @functools.cache
@@ -64,8 +75,8 @@ def _install() -> None:
             **kwargs: Any,
         ) -> Any:
             found = original(tape, target, sources, output_gradients, *args, **kwargs)
-            if _steps:
-                _steps[-1].append((target if output_gradients is None else None, found))
+            if _is_watching.get():
+                dataflow.note_traced_tape(target if output_gradients is None else None, sources, found)
             return found
 
         return tf.autograph.experimental.do_not_convert(gradient)

@@ -72,8 +72,7 @@ class TPUStrategy(HookedStrategy, tf.distribute.TPUStrategy):
         """Runs a function on each core; see `tf.distribute.TPUStrategy.run`."""
         if self.match_single_device and self.num_replicas_in_sync > 1:
             tf.autograph.experimental.do_not_convert(differences.note)(
-                "in `strategy.run` on a TPU, the cores are weighted equally, normalize their own examples, and "
-                "generate the same random numbers",
+                "in `strategy.run` on a TPU, the cores are weighted equally, and generate the same random numbers",
                 "use `fit` with a custom `train_step`",
             )
             with custom_loops.watching():

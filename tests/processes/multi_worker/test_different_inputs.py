@@ -6,7 +6,7 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tests.processes.multi_worker.agreement import linear_model, logged, make_strategy, pairs
+from tests.processes.multi_worker.agreement import linear_model, make_strategy, pairs
 from tests.single_host import test_overwritten_variables as overwritten
 from tfdist_ext.errors import ConfigurationMismatchError
 from tfdist_ext.layers import ColumnParallelDense, RowParallelDense
@@ -52,22 +52,69 @@ def plain_loop():
     strategy = make_strategy()
     model = linear_model(strategy)
 
-    def step():
+    def gradients():
         with tf.GradientTape() as tape:
             loss = tf.reduce_mean(model(tf.ones([2, 1])))
-        model.optimizer.apply(tape.gradient(loss, model.trainable_weights), model.trainable_weights)
+        return tape.gradient(loss, model.trainable_weights)
 
     with strategy.scope(), pytest.raises(ValueError, match=r"strategy\.run\(step"):
-        step()
-    with logged() as lines:
-        step()
-        step()
-    return [line for line in lines if "strategy.run" in line]
+        gradients()
+    # Inspecting them is no training, and leaves the model usable.
+    (gradient,) = gradients()
+    model.set_weights([np.ones((1, 1))])
+    for update in (
+        lambda: model.optimizer.apply([gradient], model.trainable_weights),
+        lambda: model.trainable_weights[0].assign_sub(gradient),
+    ):
+        with pytest.raises(
+            ValueError, match=r"different_inputs.py:\d+ with a gradient that was computed outside"
+        ):
+            update()
+    before = model.get_weights()[0].item()
+    model.fit(pairs([1, 2], 2), verbose=0, shuffle=False)
+    return float(gradient[0, 0]), before
 
 
-def test_a_loop_without_run_is_reported_once(worker_pool):
-    for (warning,) in worker_pool.run(plain_loop):
-        assert "not summed over the workers" in warning
+def test_gradients_outside_of_run_can_be_inspected_but_not_applied(worker_pool):
+    assert worker_pool.run(plain_loop) == [(1.0, 1.0)] * 2
+
+
+def change_weights_later(everywhere, is_eager):
+    strategy = make_strategy()
+    with strategy.scope():
+        model = keras.Sequential([keras.Input(()), keras.layers.Embedding(50, 3), keras.layers.Dense(1)])
+        optimizer = keras.optimizers.SGD(0.01)
+
+    def step(x, y):
+        with tf.GradientTape() as tape:
+            loss = tf.nn.compute_average_loss(tf.square(model(x[:, 0]) - y))
+        optimizer.apply(tape.gradient(loss, model.trainable_weights), model.trainable_weights)
+
+    function, errors = step if is_eager else tf.function(step), []
+    # The second worker has no example of the last batch.
+    batches = list(strategy.experimental_distribute_dataset(pairs([1, 2, 3], 2)))
+    for layer in model.layers:
+        for batch in batches:
+            strategy.run(function, batch)
+        weights = layer.get_weights()
+        if everywhere or strategy.is_leader:
+            layer.set_weights([1.01 * one for one in weights])
+        try:
+            strategy.run(function, batches[0])
+        except tf.errors.InvalidArgumentError as error:
+            errors.append(error.message)
+            layer.set_weights(weights)
+    return errors
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_eager", [False, True])
+def test_weights_that_one_worker_changes_later_are_an_error(worker_pool, is_eager):
+    assert worker_pool.run(change_weights_later, everywhere=True, is_eager=is_eager) == [[], []]
+    for table, dense in worker_pool.run(change_weights_later, everywhere=False, is_eager=is_eager):
+        assert (
+            "embeddings`" in table and "kernel`" in dense and "has different values on the workers" in dense
+        )
 
 
 def weights_of_the_chief(everywhere):

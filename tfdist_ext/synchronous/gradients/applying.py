@@ -13,6 +13,7 @@ from tfdist_ext.keras_seams.optimizers import build_if_needed
 from tfdist_ext.sharding.storage import storage_of
 from tfdist_ext.step import packing, replica_state, weighting
 from tfdist_ext.step.capture import Application, Gradient
+from tfdist_ext.synchronous import custom_loops
 from tfdist_ext.synchronous.gradients import update
 from tfdist_ext.synchronous.gradients.path import GradientPath
 from tfdist_ext.synchronous.steps import xla
@@ -38,6 +39,9 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
     own, count = list(call.gradients), len(call.gradients)
     if call.condition is not None:
         own.append(tf.cast(~call.condition, tf.float32))
+    samples, position = custom_loops.weight_samples(replica, call), len(own)
+    if samples is not None:
+        own.append(samples.term)
     if replica.digest is not None:
         own.append(packing.counts_beside(own, replica, replica.digest))
     path, values = GradientPath(replica.strategy.extended, call.optimizer), list(map(replica.mask, own))
@@ -52,7 +56,8 @@ def apply_in_place(replica: replica_state.ReplicaState, call: Application) -> No
         build_if_needed(call.optimizer, call.all_variables)
         with xla.outside_of_clusters():
             sums = path.finish(call.variables, per_replica, "gradients")
-            with tf.control_dependencies(_same_batch(replica, sums[-1][0])):
+            checks = [] if samples is None else samples.check(sums[position][0])
+            with tf.control_dependencies(_same_batch(replica, sums[-1][0]) + checks):
                 extended.update_each_local_replica(
                     lambda local: update.apply_if(
                         None if call.condition is None else sums[count][local] == 0,
