@@ -18,10 +18,12 @@ from tfdist_ext.cluster import environment
 from tfdist_ext.collectives import StreamAbandoned, buckets
 from tfdist_ext.collectives import local as local_sums
 from tfdist_ext.data.replicas import datasets_of_functions, distributed_dataset, leaders_batches
+from tfdist_ext.keras_seams import custom_tapes
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.plan import Communicates
 from tfdist_ext.synchronous import custom_loops, local_devices
 from tfdist_ext.synchronous.features import BatchStatistics, StepFeature
+from tfdist_ext.synchronous.gradients.compressed_sums import CompressedSums
 from tfdist_ext.synchronous.gradients.routes import Exact, Occurrences, OccurrencesByRows, Route
 from tfdist_ext.synchronous.gradients.squares import Squares
 from tfdist_ext.synchronous.metric_variable import MetricVariable
@@ -86,6 +88,7 @@ class SynchronousExtended(_Extended):
     # What takes part in each step, outermost first.
     features: Sequence[StepFeature] = (lookups, BatchStatistics())
     shards_optimizer = False
+    compressed_sums: CompressedSums | None = None
     # Whether Python input is known to be meant as the same on all workers, so that the leader's batches can be used.
     follows_leaders_input = False
     # Returns whether a script may give each worker its own shard, which the leader's must not replace. A collective.
@@ -291,6 +294,7 @@ class SynchronousExtended(_Extended):
         return results
 
     def _update(self, var, fn, args, kwargs, group):
+        custom_tapes.check_update(var)
         local = self._updating_replica
         if local is None:
             return super()._update(var, fn, args, kwargs, group)

@@ -273,8 +273,13 @@ def anchored(run):
     def noisy(y_true, y_pred):
         return squared_error(y_true, y_pred + tf.random.normal(tf.shape(y_pred), dtype=y_pred.dtype, seed=1))
 
+    def in_python(y_true, y_pred):
+        scale = tf.numpy_function(lambda: np.abs(anchor).sum(), [], y_pred.dtype)
+        return squared_error(y_true, y_pred) * tf.reshape(scale, [])
+
     with run.scope():
-        loss = {"loss": penalized, "variable": penalized, "noise": noisy}.get(use, squared_error)
+        losses = {"loss": penalized, "variable": penalized, "noise": noisy, "python": in_python}
+        loss = losses.get(use, squared_error)
         model.compile(keras.optimizers.Adam(0.003), loss)
     (run.directory / "second fit").touch()
     model.fit(dataset, epochs=run.epochs, callbacks=[*saving, Recorder(run), log], **quiet)
