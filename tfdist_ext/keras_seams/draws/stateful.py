@@ -293,13 +293,15 @@ class Streams:
         generator.skip(tf.reduce_prod(tf.cast(shape, tf.int64)))
         return result
 
-    def _access(self, _: str, original: _Operation, arguments: dict[str, Any]) -> Any:
+    def _access(self, name: str, original: _Operation, arguments: dict[str, Any]) -> Any:
         """Runs a method that uses the generator's variable itself."""
         if not self._is_captured():
             return original(**arguments)
         state = arguments["self"].state
-        state.assign(before := self._update(state, None))
-        self._update(state, -before)  # A kernel may change that tensor in place.
+        before = self._update(state, None)
+        # The binomial kernel changes the variable's buffer in place, even if other tensors share it.
+        state.assign(tf.raw_ops.DeepCopy(x=before) if name == "binomial" else before)
+        self._update(state, -before)
         result = original(**arguments)
         self._update(state, state.read_value())
         return result
