@@ -124,3 +124,31 @@ def test_each_input_of_interleave_has_its_own_permutation(worker_pool, is_genera
     first, second = worker_pool.run(orders_of_inputs, is_generated=is_generated, fresh=True)
     assert first == second and len(set(map(tuple, first))) == 3
     assert all(sorted(order) == list(range(20)) for order in first)
+
+
+OWN_LOOP = """
+    import json
+    import keras, numpy as np, tensorflow as tf
+
+    data = tf.data.Dataset.range(4).shuffle(4).map(lambda i: (tf.cast(i, "float32")[None], tf.random.uniform([1])))
+    data = data.batch(4)
+    model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
+    model.compile("sgd", "mse")
+    if tf.distribute.get_strategy().is_leader:
+        next(iter(tf.data.Dataset.range(1).map(lambda _: tf.random.uniform([]))))
+    seen = []
+    for epoch in range(3):
+        for x, y in data.take(1):
+            model.train_on_batch(x, y)  # It raises if the workers have different batches.
+            seen.append((x[:, 0].numpy().tolist(), y[:, 0].numpy().tolist()))
+    seen.append([part[:, 0].tolist() for part in next(data.as_numpy_iterator())])
+    print("SEEN", json.dumps(seen))
+"""
+
+
+@pytest.mark.full
+def test_a_loop_of_the_script_gets_new_numbers_in_each_pass(tmp_path):
+    done = jobs.succeeded(jobs.train(tmp_path, "--workers", "2", jobs.write(tmp_path, OWN_LOOP)))
+    seen = json.loads(re.search(r"SEEN (.*)", done.stdout)[1])
+    assert all(sorted(examples) == [0, 1, 2, 3] for examples, _ in seen)
+    assert len({tuple(noise) for _, noise in seen}) == 4

@@ -258,6 +258,7 @@ TABLE: tuple[Patch, ...] = (
         "A script that creates a strategy leaves the scope of the one that was created for it.",
     ),
     Patch(random_seed, "get_seed", "op_seed", "A generated seed must not change operations that have their own."),
+    Patch(tf.data.Dataset, "__iter__", "self", "A generated seed must not repeat the random numbers of a `map`."),
     Patch(tf.GradientTape, "watch", "self, tensor", "The script can inspect gradients of variables in the scope."),
     Patch(
         saved_model_loading._WrapperFunction, "_call_flat", "self, args, captured_inputs",

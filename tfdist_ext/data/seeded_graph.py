@@ -29,13 +29,16 @@ class SeededGraph:
         base: What seeds are made of for steps that have none.
         own_functions: Names of functions whose random numbers need not be those of other workers.
         worker: Distinguishes the seeds of these functions.
+        reader: Distinguishes the numbers of a generated seed, if no call of Keras reads the dataset.
 
     Attributes:
         earlier_draws: By the name of a seed generator, the orders that it generated before the first pass.
         fixed_seeds: By the name of a seed generator, the seed of an unseeded step that keeps one order.
     """
 
-    def __init__(self, graph, base: int, own_functions: Collection[str] = (), worker: int = 0):
+    def __init__(
+        self, graph, base: int, own_functions: Collection[str] = (), worker: int = 0, reader: object = None
+    ):
         self._own_functions, self._worker = own_functions, worker
         self._unseeded_functions: Collection[str] = ()
         constants = _constants(graph.node)
@@ -54,6 +57,8 @@ class SeededGraph:
             for node in function.node_def
         ) or any(generated_seed.users(function.node_def) for function in graph.library.function)
         self._of_call = generated_seed.of_call()
+        if reader is not None:
+            self._of_call = generated_seed.derived(self._of_call, reader)
 
     @property
     def unknown(self) -> str | None:

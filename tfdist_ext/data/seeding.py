@@ -13,7 +13,7 @@ import hashlib
 import itertools
 import json
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import numpy as np
@@ -75,6 +75,18 @@ def reseeding(dataset: tf.data.Dataset) -> tf.data.Dataset:
     """Returns a dataset that follows `own_order` when Python iterates over it."""
     reopen, same_each_pass = own_order(dataset)
     return dataset if same_each_pass else _Reseeding(dataset, reopen)
+
+
+def reseeded(dataset: tf.data.Dataset, reader: Hashable, number: int) -> tf.data.Dataset:
+    """Returns a dataset with the random numbers for one of a reader's passes, which all workers derive alike."""
+    if not generated_seed.is_used_by(dataset):
+        return dataset
+    graph, problem = _graph_or_problem(dataset)
+    if graph is None and number:
+        raise ValueError(_REPEATS_NUMBERS.format(problem))
+    if graph is None:
+        return dataset
+    return SeededGraph(graph, 0, reader=reader).open(number, dataset.element_spec, shares_generators=True)
 
 
 class _Reseeding(compat.VariantDataset):

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import collections
 import functools
-from collections.abc import Iterable
+import sys
+import traceback
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import tensorflow as tf
@@ -20,6 +23,35 @@ def install() -> None:
     """Takes part in all later loops."""
     trainer.join_every_loop(_count)
     track_input_with(_wrap)
+    compat.replace(tf.data.Dataset, "__iter__", _reseeding)
+
+
+def _reseeding(original: Callable[[tf.data.Dataset], Any]) -> Callable[[tf.data.Dataset], Any]:
+    """Gives each pass of the script's own loops new numbers. Counting by line lets the leader alone read elsewhere."""
+    passes: collections.Counter[tuple[str, int]] = collections.Counter()
+
+    @tf.autograph.experimental.do_not_convert
+    def iterate(dataset: tf.data.Dataset) -> Any:
+        if not (tf.executing_eagerly() and generated_seed.is_in_force()) or (line := _reading_line()) is None:
+            return original(dataset)
+        passes[line] += 1
+        iterator = original(dataset := seeding.reseeded(dataset, line, passes[line] - 1))
+        iterator.tfdist_dataset = dataset  # It owns the seed generators of this pass.
+        return iterator
+
+    return iterate
+
+
+def _reading_line() -> tuple[str, int] | None:
+    """Returns the module and line that iterate over a dataset, unless they belong to Keras or to this package."""
+    lines = (
+        (frame.f_globals.get("__name__", ""), line) for frame, line in traceback.walk_stack(sys._getframe(1))
+    )
+    module, line = next(
+        ((name, line) for name, line in lines if name != __name__ and name.partition(".")[0] != "tensorflow"),
+        ("", 0),
+    )
+    return None if module.partition(".")[0] in ("keras", "tfdist_ext") else (module, line)
 
 
 def _count(loop: loops.Loop) -> tuple[()]:
