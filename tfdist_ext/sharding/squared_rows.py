@@ -65,8 +65,11 @@ def clipped(
     optimizer: keras.Optimizer, clip: Callable[[list[Any]], list[Any]], gradients: Sequence[Any]
 ) -> list[Any]:
     """Clips by the norm of the occurrences. As in Keras, `global_clipnorm` then sums them, and `clipnorm` does not."""
+    # In float64, because the order of rows depends on whether a worker has the compiled kernels.
     norms = {
-        index: tf.sqrt(tf.reduce_sum(gradient.values[:, 1]))[None]
+        index: tf.cast(tf.sqrt(tf.reduce_sum(tf.cast(gradient.values[:, 1], tf.float64))), gradient.dtype)[
+            None
+        ]
         for index, gradient in enumerate(gradients)
         if has_squares(gradient)
     }

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import itertools
+import functools
+import math
 from collections.abc import Sequence
 
+import numpy as np
 import tensorflow as tf
 
-from tfdist_ext.collectives import local
+from tfdist_ext.collectives import ProcessGroup, bundles, local
 from tfdist_ext.collectives.host_ops import HostCollectives
 from tfdist_ext.keras_seams import repeated_ids
-from tfdist_ext.sharding import sparse_gradients, squared_rows
-from tfdist_ext.sharding.stacking import grouped, joined
+from tfdist_ext.sharding import repeats, sparse_gradients, squared_rows
+from tfdist_ext.sharding.stacking import Parts, grouped, joined
 from tfdist_ext.synchronous.gradients.routes import Route, Step, Term, keeps_occurrences
+
+_NUM_SENT = 5
 
 
 class Squares(Route):
-    """Like `Occurrences`, for the optimizers that need only `squared_rows`. Tables of one width share operations."""
+    """Like `Occurrences`, for the optimizers that need only `squared_rows`. Tables of one width form a stack."""
 
     def __init__(self, host: HostCollectives):
         self._host = host
@@ -25,57 +29,68 @@ class Squares(Route):
         """See `Route`."""
         if not keeps_occurrences(term) or term.storage.update_partition is not None:
             return False
-        is_wide = (
-            term.parts[0].dtype in (tf.float32, tf.float64)
-            and term.parts[0].dtype == term.storage.value.dtype
-        )
-        return (
-            is_wide
-            and squared_rows.is_enough_for(term.optimizer)
-            and not repeated_ids.are_shared(term.variable)
-        )
+        dtype = term.parts[0].dtype
+        if dtype not in (tf.float32, tf.float64) or dtype != term.storage.value.dtype:
+            return False
+        return squared_rows.is_enough_for(term.optimizer) and not repeated_ids.are_shared(term.variable)
 
     def sum(self, terms: Sequence[Term], step: Step) -> Sequence[tf.IndexedSlices]:
         """See `Route`."""
-        positions = grouped([(term.parts[0].dtype, tuple(term.storage.value.shape[1:])) for term in terms])
-        stacks = [_Stack([terms[index] for index in same]) for same in positions]
-        sent = [part for stack in stacks for part in stack.sent()]
-        received = self._host.gather_rows(sent, f"{step.name}/squares")
-        totals = map(_Stack.totals, stacks, received[::2], received[1::2])
-        by_position = dict(zip(itertools.chain(*positions), itertools.chain(*totals), strict=True))
-        return [by_position[index] for index in range(len(terms))]
-
-
-class _Stack:
-    """Tables whose rows are interleaved, so that an invalid ID cannot reach another table."""
-
-    def __init__(self, terms: Sequence[Term]):
-        self._gradients = [
+        gradients = [
             term.parts[0] if len(term.parts) == 1 else local.sum_replicas(term.parts) for term in terms
         ]
-        self._shapes = [tuple(term.storage.value.shape) for term in terms]
-
-    def sent(self) -> tuple[tf.IndexedSlices, tf.IndexedSlices]:
-        """Returns the gradients of the IDs that this worker has once, and both sums for the others."""
-        rows = [tf.cast(gradient.indices, tf.int64) for gradient in self._gradients]
-        keys = [own * len(rows) + number for number, own in enumerate(rows)] if rows[1:] else rows
-        ids, positions, counts = tf.unique_with_counts(joined(keys))
-        values = tf.ensure_shape(joined([g.values for g in self._gradients]), [None, *self._shapes[0][1:]])
-        sums = tf.math.unsorted_segment_sum(squared_rows.of(values), positions, tf.size(ids))
-        (single, others), (single_ids, other_ids) = (
-            tf.dynamic_partition(x, tf.cast(counts > 1, tf.int32), 2) for x in (sums, ids)
+        shapes = [tuple(term.storage.value.shape) for term in terms]
+        stacks = grouped(
+            (gradient.dtype, shape[1:]) for gradient, shape in zip(gradients, shapes, strict=True)
         )
-        return tf.IndexedSlices(single[:, 0], single_ids), tf.IndexedSlices(others, other_ids)
+        inputs, specs = [], []
+        for same in stacks:
+            ids = [tf.cast(gradients[index].indices, tf.int64) for index in same]
+            values = joined([gradients[index].values for index in same])
+            inputs += [values, joined(ids), Parts.of(ids).lengths]
+            specs.append(tf.TensorSpec([None, 2, *shapes[same[0]][1:]], values.dtype))
+            specs += [tf.TensorSpec([None], tf.int64), tf.TensorSpec([len(same)], tf.int64)]
+        exchange = functools.partial(_exchange, self._host.group, f"{step.name}/squares")
+        received, results = self._host.call(exchange, inputs, specs), {}
+        for same, sums, rows, counts in zip(stacks, *(received[start::3] for start in range(3)), strict=True):
+            for index, values, own in zip(same, *map(Parts(counts).split, (sums, rows)), strict=True):
+                shape = tf.constant(shapes[index], tf.int64)
+                results[index] = tf.IndexedSlices(values, sparse_gradients.distinct(own), shape)
+        return [results[index] for index in range(len(terms))]
 
-    def totals(self, single: tf.IndexedSlices, repeated: tf.IndexedSlices) -> list[tf.IndexedSlices]:
-        """Returns the gradient of each table, given what all workers have sent."""
-        both = tf.IndexedSlices(squared_rows.of(single.values), single.indices)
-        total = local.sum_duplicate_rows(local.sum_replicas([both, repeated]))
-        values, rows = [total.values], [total.indices]
-        if (count := len(self._shapes)) > 1:
-            tables = tf.cast(total.indices % count, tf.int32)
-            values, rows = (
-                tf.dynamic_partition(x, tables, count) for x in (total.values, total.indices // count)
-            )
-        shapes = [tf.constant(shape, tf.int64) for shape in self._shapes]
-        return list(map(tf.IndexedSlices, values, map(sparse_gradients.distinct, rows), shapes))
+
+def _exchange(group: ProcessGroup, name: str, *arrays: np.ndarray) -> list[np.ndarray]:
+    """Takes the gradient rows, their IDs and their number per table for each stack. Returns the same for the sums."""
+    sent = [
+        part for stack in zip(arrays[::3], arrays[1::3], arrays[2::3], strict=True) for part in _sent(*stack)
+    ]
+    received, results = bundles.all_gather(group, sent, name), []
+    for number, values in enumerate(arrays[::3]):
+        sums, ids, counts = _total([own[_NUM_SENT * number :][:_NUM_SENT] for own in received])
+        results += [sums.reshape(len(sums), 2, *values.shape[1:]), ids, counts]
+    return results
+
+
+def _sent(values: np.ndarray, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, ...]:
+    """Returns the distinct IDs, their number per table, their sums, which of them are repeated, and their squares."""
+    own = repeats.distinct(ids, np.arange(len(counts)), counts)
+    values = values.reshape(len(values), math.prod(values.shape[1:]))
+    with np.errstate(over="ignore"):
+        sums, squares = (
+            repeats.sum_rows([x], own.places, len(own.values)) for x in (values, np.square(values))
+        )
+    repeated = np.flatnonzero(np.bincount(own.places) > 1)
+    return own.values, own.counts, sums, repeated.astype(np.int32), squares.take(repeated, 0)
+
+
+def _total(by_worker: Sequence[Sequence[np.ndarray]]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Adds the results of `_sent`, in the order of the workers. Those of an absent one are empty."""
+    terms = []
+    for _, _, sums, repeated, squares in by_worker:
+        with np.errstate(over="ignore"):
+            terms.append(np.concatenate([sums, np.square(sums)], 1))
+        terms[-1][repeated, sums.shape[1] :] = squares
+    ids, counts = bundles.concatenated([own[:2] for own in by_worker])
+    tables = np.concatenate([np.arange(len(own[1])) for own in by_worker])
+    total = repeats.distinct(ids, tables, counts)
+    return repeats.sum_rows(terms, total.places, len(total.values)), total.values.copy(), total.counts
