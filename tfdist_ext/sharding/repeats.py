@@ -132,6 +132,30 @@ def sum_rows(parts: Sequence[np.ndarray], targets: np.ndarray, count: int) -> np
     )
 
 
+def sums_and_squares(rows: np.ndarray, ids: Distinct) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Returns the sum of each ID's rows, the positions of the repeated IDs, and the sums of their squared rows.
+
+    Example:
+        >>> ids = Distinct(np.array([3, 7]), np.array([2]), np.array([1, 0, 1], np.int32))
+        >>> [part.ravel().tolist() for part in sums_and_squares(np.array([[1.0], [2.0], [4.0]]), ids)]
+        [[2.0, 5.0], [1], [17.0]]
+    """
+    counts = np.bincount(ids.places)
+    repeated = np.flatnonzero(counts > 1)
+    with np.errstate(over="ignore", invalid="ignore"):
+        if _loops(len(rows), rows.dtype):
+            sums, squares = (sum_rows([x], ids.places, len(counts)) for x in (rows, np.square(rows)))
+            return sums, repeated, squares.take(repeated, 0)
+        order = ids.places.astype(np.min_scalar_type(len(counts))).argsort(kind="stable")
+        sums = rows.take(order.take(counts.cumsum() - counts), 0)
+        runs, lengths = rows.take(order[(counts > 1).repeat(counts)], 0), counts.take(repeated)
+        # `reduceat` makes one call for each run and column. Complex numbers halve the columns.
+        pairs = runs if rows.shape[1] % 2 else runs.view(f"c{2 * rows.itemsize}")
+        sums[repeated] = np.add.reduceat(pairs, lengths.cumsum() - lengths).view(rows.dtype)
+        np.square(runs, out=runs)
+        return sums, repeated, np.add.reduceat(pairs, lengths.cumsum() - lengths).view(rows.dtype)
+
+
 def pool(
     rows: np.ndarray, sources: np.ndarray, targets: np.ndarray, count: int, factors: np.ndarray | None = None
 ) -> np.ndarray:

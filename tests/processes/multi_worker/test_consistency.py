@@ -158,7 +158,7 @@ def fit_with_difference(kind):
     return None
 
 
-@pytest.mark.ci_cases("adapted-`mean` of layer `scaler`", "custom layer-`multiplier` of layer")
+@pytest.mark.ci_cases("adapted-`mean` of layer `scaler`")
 @pytest.mark.parametrize(
     ("kind", "words"),
     [

@@ -7,7 +7,8 @@ from keras import layers, optimizers
 
 from tests.processes.multi_worker import agreement
 from tests.single_host import oracle
-from tfdist_ext.collectives.host_ops import HostCollectives
+from tfdist_ext.collectives import bundles
+from tfdist_ext.sharding import repeats
 
 
 class SignSGD(optimizers.SGD):
@@ -45,19 +46,20 @@ def train(name, distributed, run_eagerly=False):
         model.compile(OPTIMIZERS[name][0](), "mse", run_eagerly=run_eagerly)
         return model
 
-    def counted(self, gradients, name):
-        sent.append(sum(keras.ops.size(gradient.indices) for gradient in gradients))
-        return gather_rows(self, gradients, name)
+    def counted(group, arrays, name):
+        # The rows of sums or of occurrences. A message of `Squares` has five arrays for each stack.
+        sent.append(sum(map(len, arrays[2::5] if name.endswith("squares") else arrays[::2])))
+        return all_gather(group, arrays, name)
 
-    sent, gather_rows = [], HostCollectives.gather_rows
+    sent, all_gather = [], bundles.all_gather
     keras.config.set_floatx("float64")
     random = np.random.default_rng(0)
     # The last batch leaves a worker without examples.
     data = oracle.batched((np.minimum(random.zipf(1.5, (17, LENGTH)), 8), random.normal(size=(17, 1))), 8)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(HostCollectives, "gather_rows", counted)
+        patch.setattr(bundles, "all_gather", counted)
         run = agreement.train(distributed, build, data)
-    return run | {"sent": list(map(int, sent)) if run_eagerly else None}
+    return run | {"sent": sent}
 
 
 @pytest.mark.ci_cases("adam")
@@ -78,3 +80,19 @@ def test_an_id_is_sent_once_unless_the_optimizer_needs_each_occurrence(worker_po
     oracle.assert_same_run(first, expected, 1e-9)
     # Three tables, and four examples on each worker with at most eight distinct IDs.
     assert max(first["sent"]) == 3 * 4 * LENGTH if OPTIMIZERS[name][1] else 0 < max(first["sent"]) <= 3 * 8
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kernels", ["0", "1"])
+@pytest.mark.parametrize(("count", "width"), [(0, 2), (1, 3), (5000, 3), (5000, 4)])
+def test_sums_and_squares(monkeypatch, kernels, count, width):
+    monkeypatch.setenv("TFDIST_EXT_KERNELS", kernels)
+    random = np.random.default_rng(0)
+    # Small integers have exact sums in any order.
+    ids, rows = random.zipf(1.3, count) % 900, random.integers(-9, 9, (count, width)).astype("float32")
+    own = repeats.distinct(ids, np.arange(1), np.array([count]))
+    sums, repeated, squares = repeats.sums_and_squares(rows, own)
+    by_id = [rows[ids == value] for value in own.values]
+    assert sums.tolist() == [one.sum(0).tolist() for one in by_id]
+    assert repeated.tolist() == [index for index, one in enumerate(by_id) if len(one) > 1]
+    assert squares.tolist() == [np.square(one).sum(0).tolist() for one in by_id if len(one) > 1]

@@ -74,13 +74,9 @@ def _exchange(group: ProcessGroup, name: str, *arrays: np.ndarray) -> list[np.nd
 def _sent(values: np.ndarray, ids: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, ...]:
     """Returns the distinct IDs, their number per table, their sums, which of them are repeated, and their squares."""
     own = repeats.distinct(ids, np.arange(len(counts)), counts)
-    values = values.reshape(len(values), math.prod(values.shape[1:]))
-    with np.errstate(over="ignore"):
-        sums, squares = (
-            repeats.sum_rows([x], own.places, len(own.values)) for x in (values, np.square(values))
-        )
-    repeated = np.flatnonzero(np.bincount(own.places) > 1)
-    return own.values, own.counts, sums, repeated.astype(np.int32), squares.take(repeated, 0)
+    rows = values.reshape(len(values), math.prod(values.shape[1:]))
+    sums, repeated, squares = repeats.sums_and_squares(rows, own)
+    return own.values, own.counts, sums, repeated.astype(np.int32), squares
 
 
 def _total(by_worker: Sequence[Sequence[np.ndarray]]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
