@@ -101,7 +101,9 @@ def compare_with_unmatched(options: argparse.Namespace) -> None:
             }
             for link in links:
                 cluster.limit(link)
-                default, other = _take_turns(cluster, jobs, _MOST_STEPS, options.rounds)[0].values()
+                # A paused job decodes ahead, which would decide a short round.
+                steps = 100 if name == "records" else _MOST_STEPS
+                default, other = _take_turns(cluster, jobs, steps, options.rounds)[0].values()
                 cells = f"{1e3 * default:.0f} | {1e3 * other:.0f} | {other / default:.2f}"
                 print(f"| {shape} | {link} | {WORKLOADS[name].title} | {cells} |", flush=True)
 

@@ -179,6 +179,7 @@ def build_more_layers(num_layers):
     return None
 
 
+@pytest.mark.full
 def test_a_model_with_more_layers_on_one_worker(worker_pool):
     results = worker_pool.run(
         build_more_layers, per_worker=[{"num_layers": 1}, {"num_layers": 2}], timeout_seconds=30
