@@ -22,6 +22,7 @@ from tests.processes.multi_worker.agreement import (
     make_strategy,
     pairs,
 )
+from tests.tiers import short
 from tfdist_ext.errors import ClusterSpecError, TfdistError
 from tfdist_ext.transport import mesh
 
@@ -101,7 +102,7 @@ def train_beside_an_evaluator(in_cluster):
     return strategy.num_replicas_in_sync, weight_after_one_step(strategy)
 
 
-@pytest.mark.parametrize("in_cluster", [False, True])
+@pytest.mark.parametrize("in_cluster", short([True], [False, True]))
 def test_M14_an_evaluator_runs_alone_and_nobody_waits_for_it(worker_pool, in_cluster):
     # TF#46169. No server listens at the evaluator's address.
     results = worker_pool.run(train_beside_an_evaluator, num_workers=3, in_cluster=in_cluster)
@@ -221,7 +222,7 @@ def test_a_cluster_secret_is_the_same_from_argument_and_environment(worker_pool)
     assert [weight for weight, _ in results] == [4.0, 4.0]
 
 
-@pytest.mark.parametrize("other", ["battery staple correct", None])
+@pytest.mark.parametrize("other", short(["battery staple correct"], ["battery staple correct", None]))
 def test_a_wrong_or_absent_secret_is_refused_by_both(worker_pool, other):
     results = worker_pool.run(
         train_with_secret,
