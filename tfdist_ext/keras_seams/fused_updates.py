@@ -13,7 +13,6 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.collectives import local
 from tfdist_ext.sharding import sparse_gradients, squared_rows
 
 _Update = Callable[[tf.Tensor, tf.Variable, tf.Tensor], None]
@@ -152,8 +151,7 @@ def _adam_of_occurrences(
 ) -> None:
     """Gives the kernel the root of each sum of squares, after adding to the momentum what that lacks of the sum."""
     if not squared_rows.has_squares(gradient):
-        values = squared_rows.of(tf.cast(gradient.values, variable.dtype))
-        gradient = local.sum_rows_in_order(sparse_gradients.with_values(gradient, values))
+        gradient = squared_rows.of(tf.cast(gradient, variable.dtype))
     sums, squares = tf.unstack(gradient.values, 2, axis=1)
     roots, momentum = tf.sqrt(squares), compat.slots_of(optimizer, variable)[0].handle
     missing = (sums - roots) * ((1 - optimizer.beta_1) / optimizer.beta_1)

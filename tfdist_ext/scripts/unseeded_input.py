@@ -30,7 +30,6 @@ def _reseeding(original: Callable[[tf.data.Dataset], Any]) -> Callable[[tf.data.
     """Gives each pass of the script's own loops new numbers. Counting by line lets the leader alone read elsewhere."""
     passes: collections.Counter[tuple[str, int]] = collections.Counter()
 
-    @tf.autograph.experimental.do_not_convert
     def iterate(dataset: tf.data.Dataset) -> Any:
         if not (tf.executing_eagerly() and generated_seed.is_in_force()) or (line := _reading_line()) is None:
             return original(dataset)

@@ -14,6 +14,7 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.collectives import local
 
 _OPTIMIZERS = tuple(
     vars(keras.optimizers)[name] for name in ("Adagrad", "Adam", "AdamW", "Ftrl", "Nadam", "RMSprop")
@@ -28,9 +29,10 @@ def is_enough_for(optimizer: keras.Optimizer) -> bool:
     )
 
 
-def of(values: tf.Tensor) -> tf.Tensor:
-    """Returns the values of this form for the gradients of single occurrences."""
-    return tf.stack([values, tf.square(values)], 1)
+def of(gradient: tf.IndexedSlices) -> tf.IndexedSlices:
+    """Returns a gradient of single occurrences in this form."""
+    values = tf.stack([gradient.values, tf.square(gradient.values)], 1)
+    return local.sum_rows_in_order(tf.IndexedSlices(values, gradient.indices, gradient.dense_shape))
 
 
 def has_squares(gradient: Any) -> bool:

@@ -10,7 +10,7 @@ import tensorflow as tf
 import tfdist_ext
 from tests.four_devices import clean_keras
 from tests.single_host.optimizer_arguments import CALLS
-from tfdist_ext.sharding import members
+from tfdist_ext.sharding import sparse_gradients
 from tfdist_ext.sharding.dynamic import table as dynamic_table
 
 __all__ = ["clean_keras"]
@@ -33,8 +33,8 @@ def test_further_arguments_and_results_of_optimizers_are_kept(name):
 @pytest.mark.parametrize("name", ["apply", "apply_gradients"])
 def test_an_override_receives_the_objects_that_were_passed(name, monkeypatch):
     # While a table that an earlier test created is alive, the arguments of `apply` are searched for it.
-    for module in (members, dynamic_table):
-        monkeypatch.setattr(module, "_by_variable", {})
+    monkeypatch.setattr(dynamic_table, "_by_variable", {})
+    monkeypatch.setattr(sparse_gradients, "_summed", {})
 
     def override(self, *args, **kwargs):
         return args, kwargs
