@@ -97,8 +97,9 @@ def test_reserved_ports_are_distinct_held_and_free_after_the_release():
     first.release()
     second.release()
     for port in first.ports:
-        with socket.socket() as task:
-            task.bind(("127.0.0.1", port))
+        # Like a task, because a port may still have a closed connection of an earlier job in TIME_WAIT.
+        with ports.socket_of_both_families() as task:
+            task.bind(("", port))
             task.listen()
 
 
