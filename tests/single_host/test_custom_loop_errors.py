@@ -270,6 +270,86 @@ def test_dividing_by_the_replicas_fails_only_on_a_batch_where_it_is_wrong(name, 
         train(oracle.mirrored(2), mode == "eager", **form, extra=extra)
 
 
+def symbolic(errors, weights, reduce):
+    return tf.gradients(reduce(tf.square(errors())), weights)
+
+
+def symbolic_with_penalty(errors, weights, reduce):
+    penalty = reduce(tf.square(weights[0][:1]))
+    return tf.gradients(tf.nn.compute_average_loss(tf.square(errors())) + tf.reduce_sum(penalty), weights)
+
+
+def jacobians(errors, weights, reduce):
+    with tf.GradientTape() as tape:
+        losses = tf.square(errors())
+    return [reduce(tf.clip_by_value(one, -1, 1)) for one in tape.jacobian(losses, weights)]
+
+
+def seeded(errors, weights, reduce):
+    with tf.GradientTape() as tape:
+        loss = tf.reduce_mean(tf.square(errors()))
+    seed = 1.0 if reduce is local_mean else 1 / replicas()
+    return tape.gradient(loss, weights, output_gradients=tf.constant(seed, loss.dtype))
+
+
+def chained(errors, weights, reduce):
+    with tf.GradientTape() as first:
+        outputs = errors()
+    with tf.GradientTape() as second:
+        second.watch(outputs)
+        loss = reduce(tf.square(outputs))
+    return first.gradient(outputs, weights, output_gradients=second.gradient(loss, outputs))
+
+
+def local_mean(values):
+    return tf.reduce_mean(values, 0)
+
+
+def train_with(strategy, is_eager, differentiate, reduce):
+    keras.utils.set_random_seed(1)
+    with strategy.scope():
+        model, optimizer = (
+            keras.Sequential([keras.Input((3,)), keras.layers.Dense(1)]),
+            keras.optimizers.SGD(),
+        )
+
+    def step(x, y):
+        weights = [one.value for one in model.weights]
+        gradients = differentiate(lambda: model(x)[:, 0] - tf.reshape(y, [-1]), weights, reduce)
+        optimizer.apply(gradients, model.weights)
+
+    run = functools.partial(strategy.run, step)
+    run = run if is_eager else tf.function(run)
+    batches = oracle.batched(oracle.regression_data(2 * BATCH_SIZE), BATCH_SIZE)
+    for batch in strategy.experimental_distribute_dataset(batches):
+        run(batch)
+    return model.get_weights()[0]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("differentiate", "is_eager"),
+    [
+        (symbolic, False),
+        (symbolic_with_penalty, False),
+        *((one, is_eager) for one in (jacobians, seeded, chained) for is_eager in (False, True)),
+    ],
+)
+def test_other_ways_to_differentiate_are_checked(differentiate, is_eager):
+    run = functools.partial(train_with, is_eager=is_eager, differentiate=differentiate)
+
+    def divided(values):
+        return tf.reduce_mean(values, 0) / replicas()
+
+    expected = run(tf.distribute.get_strategy(), reduce=divided)
+    np.testing.assert_allclose(
+        run(oracle.mirrored(2), reduce=divided), expected, rtol=0, atol=oracle.TOLERANCE
+    )
+    words = PENALTY if differentiate is symbolic_with_penalty else MEAN
+    with pytest.raises(ValueError, match=f"{words}.* at .*test_custom_loop_errors.py:"):
+        run(oracle.mirrored(2), reduce=local_mean)
+
+
 def accumulate(strategy, is_eager, loss, change=lambda g: g, extra=0, **arguments):
     """Applies the mean gradient of every two batches, in a function of its own."""
     keras.utils.set_random_seed(1)

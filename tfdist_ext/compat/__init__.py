@@ -166,6 +166,7 @@ from tfdist_ext.compat.graphs import (
     custom_gradient_of,
     devices_of_new_operations,
     flatten_with_path,
+    forward_operation,
     function_graph,
     in_dataset_function,
     is_compiled,

@@ -169,6 +169,12 @@ def function_graph(graph, name: str):
     return getattr(graph._get_function(name), "graph", None)
 
 
+def forward_operation(op: tf.Operation) -> tf.Operation | None:
+    """Returns the operation of the same graph for whose gradient `tf.gradients` has created one, or None."""
+    forward = op._original_op
+    return forward if forward is not None and forward.graph is op.graph else None
+
+
 def is_compiled(op) -> bool:
     """Returns True for a call of a function with `jit_compile=True`."""
     return op.node_def.attr["_XlaMustCompile"].b if "_XlaMustCompile" in op.node_def.attr else False

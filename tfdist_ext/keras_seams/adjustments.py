@@ -126,9 +126,7 @@ def _gradient(original: _Function) -> _Function:
             compute = functools.partial(
                 original, self, target, sources, output_gradients, unconnected_gradients
             )
-            return custom_tapes.gradient(
-                replica, compute, target if output_gradients is None else None, sources
-            )
+            return custom_tapes.gradient(replica, compute, target, sources, output_gradients)
         if sites is None or (trace is None and not sites.verdict.adjustments):
             return original(self, target, sources, output_gradients, unconnected_gradients)
         target_site, site = sites.next("gradient target"), sites.next("gradient")

@@ -24,14 +24,19 @@ _REMEDY = (
     "`strategy.experimental_distribute_dataset(dataset)`."
 )
 _UPDATES = ("apply", "assign_add", "assign_sub", "scatter_add", "scatter_sub")
+_LOADERS = ("load_weights", "restore", "set_weights")
 # The variables that a worker has differentiated alone. Keyed by identity, because variables are not hashable.
 _differentiated: weakref.WeakValueDictionary[int, tf.Variable] = weakref.WeakValueDictionary()
+# Those that `assign` has changed since, which is a training loop if it happens again after the next gradient.
+_reassigned: weakref.WeakValueDictionary[int, tf.Variable] = weakref.WeakValueDictionary()
 
 
-def gradient(replica: ReplicaState | None, compute: Callable[[], Any], target: Any, sources: Any) -> Any:
+def gradient(
+    replica: ReplicaState | None, compute: Callable[[], Any], target: Any, sources: Any, seeds: Any
+) -> Any:
     """Returns the result of a call of `tape.gradient` that is not part of a Keras step.
 
-    The `target` is None if the call weights it with `output_gradients`.
+    The `seeds` are its `output_gradients`.
 
     Raises:
         ValueError: The sources are mirrored variables, which have no gradient in the scope of their strategy.
@@ -39,12 +44,13 @@ def gradient(replica: ReplicaState | None, compute: Callable[[], Any], target: A
     if replica is not None:
         found = compute()
         _differentiated.clear()
+        _reassigned.clear()
         if (flow := replica.recording.flow) is not None:
-            flow.note_tape(target, sources, found)
+            flow.note_tape(target, sources, found, seeds)
         elif (
             not tf.executing_eagerly()
         ):  # A later call of the eager code around this function may be checked.
-            dataflow.note_traced_tape(target, sources, found)
+            dataflow.note_traced_tape(target, sources, found, seeds)
         return found
     leaves = (compat.stored(x) if isinstance(x, keras.Variable) else x for x in tf.nest.flatten(sources))
     mirrored = [x for x in leaves if isinstance(x, compat.MirroredVariable)]
@@ -75,7 +81,11 @@ def check_update(variable: object) -> None:
     """Raises `ValueError` if a worker applies its own gradient to a variable outside of replicas and Keras loops."""
     if id(variable) not in _differentiated or loops.current() is not None:
         return
-    if any(frame.f_code.co_name in _UPDATES for frame, _ in traceback.walk_stack(inspect.currentframe())):
+    callers = {frame.f_code.co_name for frame, _ in traceback.walk_stack(inspect.currentframe())}
+    is_assigned = "assign" in callers and callers.isdisjoint(_LOADERS)
+    if callers.isdisjoint(_UPDATES) and is_assigned and id(variable) not in _reassigned:
+        _reassigned[id(variable)] = _differentiated.pop(id(variable))
+    elif is_assigned or not callers.isdisjoint(_UPDATES):
         raise ValueError(
             f"`{_differentiated[id(variable)].name.partition(':')[0]}` is updated at {source_lines.current_line()} "
             "with a gradient that was computed outside of `strategy.run`, and so is not summed over the workers. "

@@ -15,11 +15,12 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.graph_walk import USES_ONLY_SHAPE
+from tfdist_ext.graph_walk import USES_ONLY_SHAPE, producers, reachable
 from tfdist_ext.step_analysis import source_lines
 from tfdist_ext.step_analysis.source_lines import Line
 
 _MAX_RANK = 8
+_SYMBOLIC_SCOPE = re.compile(r"(.*/)?gradients(_\d+)?/")
 _READS = ("ReadVariableOp", "ResourceGather")
 _SAMPLERS = ("Random", "Truncated", "StatelessRandomNormal", "StatelessRandomUniform", "StatelessTruncated")
 SUM_OVER_REPLICAS, COLLECTIVE = "SumOverReplicas", "Collective"
@@ -27,7 +28,7 @@ SUMMING = ("BatchMatMulV2", "Einsum", "L2Loss", "MatMul", "Sum", "UnsortedSegmen
 REDUCING = (*SUMMING, "All", "Any", "EagerPyFunc", "EuclideanNorm", "Max", "Mean", "Min", "Prod")
 SLICING = ("GatherV2", "Slice", "Split", "SplitV", "StridedSlice", "TensorListGetItem", "Unpack")
 # A function is traced once and called by later steps, so these notes are attributes of its graph and its tensors.
-_TABLES, _TARGETS, _NOTE = "tfdist_table_shapes", "tfdist_targets", "tfdist_collective"
+_TABLES, _CALL, _NOTE = "tfdist_table_shapes", "tfdist_tape", "tfdist_collective"
 
 
 class Origin(enum.Flag):
@@ -91,9 +92,15 @@ class Node:
 
 @dataclasses.dataclass(eq=False)
 class Tape:
-    """One call of `tape.gradient`."""
+    """One call of `tape.gradient`.
+
+    Attributes:
+        targets: What it differentiates, weighted by `seeds`.
+        seeds: Its `output_gradients`, which may continue another tape by the chain rule.
+    """
 
     targets: Sequence[Node]
+    seeds: Sequence[Node] = ()
 
 
 class Accumulated(dict[Line | None, Node]):
@@ -144,13 +151,13 @@ class Dataflow:
             else:
                 self._nodes[compat.tensor_id(tensor)] = collective(kind, self.nodes(others), line)
 
-    def note_tape(self, target: object, sources: object, gradients: object) -> None:
+    def note_tape(self, target: object, sources: object, gradients: object, seeds: object) -> None:
         """Records a call of `tape.gradient`."""
         found = _tensors(gradients)
         if found and tf.is_symbolic_tensor(found[0]):
-            note_traced_tape(target, sources, gradients)
+            note_traced_tape(target, sources, gradients, seeds)
             return
-        tape = Tape(self.nodes(target))
+        tape = Tape(self.nodes(_weighted(target, seeds)), self.nodes(seeds))
         for tensor in found:
             self._mark(tensor, self.node(tensor), tape)
 
@@ -186,16 +193,16 @@ class Dataflow:
         while pending:
             if compat.tensor_id(current := pending.pop()) in self._nodes:
                 continue
-            inputs, targets = _inputs(current), getattr(current, _TARGETS, None)
+            inputs, call = _inputs(current), _call_of(current)
             if missing := [
-                one for one in (*inputs, *(targets or ())) if compat.tensor_id(one) not in self._nodes
+                one for one in _tensors([list(inputs), call]) if compat.tensor_id(one) not in self._nodes
             ]:
                 pending += [current, *missing]
                 continue
             node = self._create(current, [self._nodes[compat.tensor_id(one)] for one in inputs])
             self._nodes[compat.tensor_id(current)] = node
-            if targets is not None:
-                self._mark(current, node, self._tapes.setdefault(id(targets), Tape(self.nodes(targets))))
+            if call is not None:
+                self._mark(current, node, self._tapes.setdefault(id(call), Tape(*map(self.nodes, call))))
         return self._nodes[compat.tensor_id(tensor)]
 
     def _create(self, tensor: tf.Tensor, inputs: list[Node]) -> Node:
@@ -313,14 +320,39 @@ def collective(kind: str, inputs: Sequence[Node], line: Line | None) -> Node:
     return Node(kind, inputs, (None,), origin, line=lambda: line)
 
 
-def note_traced_tape(target: object, sources: object, gradients: object) -> None:
+def note_traced_tape(target: object, sources: object, gradients: object, seeds: object) -> None:
     """Records a call of `tape.gradient` in the graph that is being traced."""
     pairs = zip(tf.nest.flatten(sources), tf.nest.flatten(gradients), strict=False)
     shapes = [list(one.shape) for one, rows in pairs if isinstance(rows, tf.IndexedSlices)]
-    targets, graph = _tensors(target), tf.compat.v1.get_default_graph()
+    call, graph = (_tensors(_weighted(target, seeds)), _tensors(seeds)), tf.compat.v1.get_default_graph()
     setattr(graph, _TABLES, [*getattr(graph, _TABLES, ()), *shapes])
     for tensor in filter(tf.is_symbolic_tensor, _tensors(gradients)):
-        setattr(tensor, _TARGETS, targets)
+        setattr(tensor, _CALL, call)
+
+
+def _call_of(tensor: tf.Tensor) -> tuple[list[tf.Tensor], list[tf.Tensor]] | None:
+    """Returns the targets and seeds of the call of `tape.gradient` or `tf.gradients` that has computed a tensor."""
+    is_unknown = tf.is_symbolic_tensor(tensor) and not hasattr(tensor, _CALL)
+    if is_unknown and (scope := _SYMBOLIC_SCOPE.match(tensor.op.name)):
+        backward = [op for op in tensor.graph.get_operations() if op.name.startswith(scope[0])]
+        forward = dict.fromkeys(filter(None, map(compat.forward_operation, backward)))
+        inner = set(reachable([one for op in forward for one in producers(op)], producers))
+        # A sum has no backward operation, so its terms become separate targets.
+        call = ([op.outputs[0] for op in forward if op not in inner], []) if forward else None
+        for result in (one for op in backward for one in op.outputs if not hasattr(one, _CALL)):
+            setattr(result, _CALL, call)
+    return getattr(tensor, _CALL, None)
+
+
+def _weighted(target: object, seeds: object) -> object:
+    """Returns the losses that have the gradients of a target with `output_gradients`."""
+    if seeds is None:
+        return target
+    pairs = zip(tf.nest.flatten(target), tf.nest.flatten(seeds), strict=False)
+    return [
+        one * seed if isinstance(one, tf.Tensor) and one.dtype.is_floating and seed is not None else one
+        for one, seed in pairs
+    ]
 
 
 def _ends_after_one(kind: str, inputs: Sequence[Node]) -> bool:

@@ -137,13 +137,16 @@ class Rules:
         above = _since_tapes(applied)
         users: dict[Node, list[Node]] = {}
         for node in above:
-            for operand in () if node.tape else node.inputs:
+            for operand in node.tape.seeds if node.tape else node.inputs:
                 users.setdefault(operand, []).append(node)
 
         def after(nodes: Sequence[Node]) -> list[Node]:
             return [one for one in reachable(nodes, lambda node: users.get(node, ())) if not one.tape]
 
-        for tape in _tapes_of(applied):
+        if not (tapes := _tapes_of(applied)):
+            # Jacobians and gradients that are computed by hand are reduced over the examples as a loss is.
+            yield from self._of_loss([one for one in applied if one.is_local], False)
+        for tape in tapes:
             changes = after([node for node in above if node.tape is tape])
             handles = {one.handle for one in reachable(tape.targets, lambda node: node.inputs)}
             # One device would clip the gradient of a single example too.
@@ -346,7 +349,10 @@ def _of_mean(node: Node, is_divided: bool) -> Problem:
 
 def _since_tapes(values: Sequence[Node]) -> list[Node]:
     # A gradient penalty takes the norm of an inner tape's result, which the outer tape's result hides.
-    return reachable(values, lambda node: () if node.tape or node.kind in USES_ONLY_SHAPE else node.inputs)
+    return reachable(
+        values,
+        lambda node: node.tape.seeds if node.tape else () if node.kind in USES_ONLY_SHAPE else node.inputs,
+    )
 
 
 def _differentiated(term: Node) -> list[Node]:

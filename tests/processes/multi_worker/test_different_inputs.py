@@ -70,6 +70,12 @@ def plain_loop():
             ValueError, match=r"different_inputs.py:\d+ with a gradient that was computed outside"
         ):
             update()
+    # One assignment may prune by the gradient. Another one after the next gradient is a training loop.
+    (weight,) = model.trainable_weights
+    weight.assign(weight * gradient)
+    (gradient,) = gradients()
+    with pytest.raises(ValueError, match="with a gradient that was computed outside"):
+        weight.assign(weight - gradient)
     before = model.get_weights()[0].item()
     model.fit(pairs([1, 2], 2), verbose=0, shuffle=False)
     return float(gradient[0, 0]), before
