@@ -56,7 +56,7 @@ def test_tensorflows_step_gets_its_cause_and_the_remedy(layers, kind, cause):
     report = check(*layers, kind=kind, is_exact=False)
     assert report.likely_causes == (cause,)
     (advice,) = [line for line in str(report).splitlines() if line.startswith("Likely cause")]
-    assert "TPU" in advice and "match_single_device=True" in advice
+    assert "TPU" in advice and "`match_single_device=False`" in advice
 
 
 def test_another_random_generator_is_not_blamed_on_the_loss():

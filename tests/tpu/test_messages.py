@@ -14,6 +14,7 @@ import tfdist_ext
 from tests.tpu import cases, emulator
 from tests.tpu.cases import CASES, LABELS, ROWS, Case, strategy_on
 from tests.tpu.emulator import lowering
+from tfdist_ext.tpu import custom_loops
 
 pytestmark = pytest.mark.tpu
 HERE = r"at \S+test_messages.py:\d+"
@@ -179,7 +180,7 @@ def test_the_exact_step_uses_the_bridge_that_the_emulator_runs():
     assert context.context().config.experimental.enable_mlir_bridge
 
 
-def _step_of_a_loop(loss_of, wrap, strategy):
+def _step_of_a_loop(loss_of, wrap, strategy, is_dynamic=False):
     """Returns the weights after one step of a custom loop."""
     model = Case().build(strategy)
     strategy = strategy or tf.distribute.get_strategy()
@@ -191,9 +192,13 @@ def _step_of_a_loop(loss_of, wrap, strategy):
 
     with strategy.scope():
         model.optimizer.build(model.trainable_weights)
-    dataset = tf.data.Dataset.from_tensor_slices((ROWS, LABELS)).batch(8, drop_remainder=True)
-    batch = next(iter(strategy.experimental_distribute_dataset(dataset)))
-    tf.function(lambda batch: strategy.run(wrap(step), batch))(batch)
+    dataset = tf.data.Dataset.from_tensor_slices((ROWS, LABELS)).batch(8, drop_remainder=not is_dynamic)
+    batches = strategy.experimental_distribute_dataset(dataset)
+    run = tf.function(lambda batch: strategy.run(wrap(step), batch))
+    if is_dynamic:
+        run.get_concrete_function(batches.element_spec)
+    else:
+        run(next(iter(batches)))
     return model.get_weights()
 
 
@@ -229,6 +234,12 @@ def _penalty(model):
     return tf.nn.l2_loss(model.trainable_weights[0])
 
 
+def _masked(losses, _):
+    predictions = tf.tile(losses[:, None, None], [1, 3, 1])
+    predictions._keras_mask = losses[:, None] > [0.0, 0.3, 1.0]
+    return keras.losses.MeanAbsoluteError()(tf.zeros_like(predictions), predictions)
+
+
 LOOPS = {
     "mean": (lambda losses, _: tf.reduce_mean(losses), f"averages its own examples {HERE}"),
     "penalty": (
@@ -251,6 +262,13 @@ LOOPS = {
         None,
     ),
     "keras": (lambda losses, _: keras.losses.MeanAbsoluteError()(losses[:, None], 2 * losses[:, None]), None),
+    "masked": (_masked, None),
+    "weighted": (
+        lambda losses, _: keras.losses.MeanAbsoluteError("mean_with_sample_weight")(
+            losses[:, None], 2 * losses[:, None], tf.stop_gradient(losses)
+        ),
+        None,
+    ),
 }
 
 
@@ -269,6 +287,38 @@ def test_a_custom_loop_equals_one_device_or_raises(name, wrap):
     ):
         # Values of at most 1, after one update whose float32 sums are in another order.
         np.testing.assert_allclose(actual, expected, atol=1e-6)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["average", "divided", "keras", "sum", "count", "masked"])
+def test_a_loop_that_weights_cores_equally_rejects_unequal_parts(name, monkeypatch):
+    # The emulator cannot compile dynamic shapes, so the step is only traced, and the host's check runs on its own.
+    checked, check, strategy = [], custom_loops.check_equal_parts, strategy_on(4)
+    monkeypatch.setattr(custom_loops, "_needs_equal_parts", set())
+    monkeypatch.setattr(custom_loops, "check_equal_parts", checked.append)
+    _step_of_a_loop(LOOPS[name][0], lambda step: step, strategy, is_dynamic=True)
+    assert bool(checked) == (name in ("average", "divided", "keras"))
+
+    @tf.function
+    def check_sizes(sizes):
+        parts = (tf.ones([size]) for size in tf.unstack(sizes))
+        check(strategy.experimental_distribute_values_from_function(lambda _: next(parts)))
+
+    check_sizes(tf.constant([2, 2, 2, 2]))
+    with pytest.raises(tf.errors.InvalidArgumentError, match="different numbers of examples.*drop_remainder"):
+        check_sizes(tf.constant([2, 2, 2, 1]))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("wrap", [lambda step: step, tf.function], ids=["python", "function"])
+def test_each_core_of_a_custom_loop_has_its_own_random_numbers(wrap, monkeypatch):
+    warnings, strategy = warnings_of(monkeypatch), strategy_on(4)
+    with strategy.scope():
+        noise = layers.GaussianNoise(1.0, seed=1)
+    step = wrap(lambda: noise(tf.zeros([3]), training=True))
+    run = tf.function(lambda: strategy.run(step))
+    numbers = np.array([run().values for _ in range(2)])
+    assert np.unique(numbers).size == 2 * 4 * 3 and not warnings
 
 
 class Tables(layers.Layer):

@@ -87,7 +87,7 @@ class KerasHooks(Protocol):
         """Applies the sum of all replicas' gradients at once, from a replica function that is not a Keras step."""
         ...
 
-    def stream_of_replica(self, local_replica: int) -> int:
+    def stream_of_replica(self, local_replica: int) -> int | tf.Tensor:
         """Returns the number of the random stream of a replica of this process; 0 is that of one device."""
         ...
 

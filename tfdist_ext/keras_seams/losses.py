@@ -19,7 +19,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.compat.graphs import replace_dispatchable
 from tfdist_ext.keras_seams import adjustments, batch_functions, custom_tapes, metrics, whole_batch
-from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas
+from tfdist_ext.keras_seams.hooks import hooks_outside_of_replicas, is_tpu
 from tfdist_ext.step import replica_state, weighting
 from tfdist_ext.step.padding import Unmaskable
 from tfdist_ext.step_analysis import annotate, call_sites
@@ -87,12 +87,34 @@ def _within_replicas(scale, value):
 def _reduce_weighted_values(original, *args, **kwargs):
     replica = replica_state.current_replica()
     if replica is None:
-        return original(*args, **kwargs)
+        return _reduced_on_core(original, *args, **kwargs)
     before, replica.recording.reduces_loss = replica.recording.reduces_loss, True
     try:
         return _reduced(original, *args, **kwargs)
     finally:
         replica.recording.reduces_loss = before
+
+
+def _reduced_on_core(
+    original: Callable[..., tf.Tensor],
+    values: tf.Tensor,
+    sample_weight: tf.Tensor | None = None,
+    mask: tf.Tensor | None = None,
+    reduction: str = "sum_over_batch_size",
+    dtype: str | None = None,
+) -> tf.Tensor:
+    """In a custom loop on a TPU, weights a core's mean by its part of the mask or of the sample weights."""
+    loss, context = (
+        original(values, sample_weight, mask, reduction, dtype),
+        tf.distribute.get_replica_context(),
+    )
+    if context is None or not is_tpu(context.strategy) or context.num_replicas_in_sync == 1:
+        return loss
+    if (own := _own_denominator(values, sample_weight, mask, reduction, dtype)) is None:
+        return loss
+    own = tf.stop_gradient(tf.cast(own, tf.float32))
+    share = tf.math.divide_no_nan(own, context.all_reduce(tf.distribute.ReduceOp.SUM, own))
+    return loss * context.num_replicas_in_sync * tf.cast(share, loss.dtype)
 
 
 def _reduced(original, values, sample_weight=None, mask=None, reduction="sum_over_batch_size", dtype=None):

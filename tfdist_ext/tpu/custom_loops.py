@@ -17,19 +17,42 @@ from tfdist_ext.step_analysis import dataflow
 from tfdist_ext.step_analysis.replica_scaling import Rules, When
 from tfdist_ext.tpu import failures
 
-_is_watching = contextvars.ContextVar("is_watching", default=False)
+_UNEQUAL = (
+    "The function passed to `strategy.run` weights all cores equally, but they have different numbers of examples in "
+    "this batch. Pass `drop_remainder=True` to `batch`, or pass the loss of each example and `global_batch_size` to "
+    f"`tf.nn.compute_average_loss`. {failures.WAY_BACK}"
+)
+# The code of the function that is running.
+_watched = contextvars.ContextVar[object]("watched", default=None)
+# The code of those that are only right for equal parts. TensorFlow does not trace a function for each call.
+_needs_equal_parts: set[object] = set()
 
 
 @contextlib.contextmanager
-def watching() -> Iterator[None]:
+def watching(function: Callable[..., Any], arguments: object) -> Iterator[None]:
     """Encloses a call of `strategy.run`, in which `check_application` applies and batch statistics are global."""
     _install()
-    token = _is_watching.set(True)
+    function = getattr(function, "python_function", function)
+    function = function.func if isinstance(function, functools.partial) else function
+    token = _watched.set(code := getattr(function, "__code__", type(function)))
     try:
         with compat.intercepting_operations((compat.BATCH_MOMENTS,), _global_moments):
             yield
     finally:
-        _is_watching.reset(token)
+        _watched.reset(token)
+    if code in _needs_equal_parts:
+        check_equal_parts(arguments)
+
+
+@tf.autograph.experimental.do_not_convert
+def check_equal_parts(arguments: object) -> None:
+    """Asserts on the host, because a TPU ignores assertions, that all cores have the same number of examples."""
+    batches = (one.values for one in tf.nest.flatten(arguments) if isinstance(one, compat.PerReplica))
+    for parts in (one for one in batches if isinstance(one[0], tf.Tensor) and one[0].shape.rank):
+        with tf.device("/device:CPU:0"):
+            sizes = tf.stack([tf.shape(part)[0] for part in parts])
+            tf.debugging.Assert(tf.reduce_min(sizes) == tf.reduce_max(sizes), [_UNEQUAL])
+        return
 
 
 def _global_moments(_: str, original: Callable[..., Any], arguments: dict[str, Any]) -> Any:
@@ -41,7 +64,7 @@ def _global_moments(_: str, original: Callable[..., Any], arguments: dict[str, A
 
 def check_application(application: Application, num_cores: int) -> None:
     """Raises `ValueError` if the summed gradients of a watched step are certainly wrong."""
-    if not _is_watching.get():
+    if _watched.get() is None:
         return
     graph = tf.compat.v1.get_default_graph()
     operations, captured = graph.get_operations(), {inner.op for _, inner in graph.captures}
@@ -61,6 +84,8 @@ def check_application(application: Application, num_cores: int) -> None:
             raise ValueError(
                 f"The function passed to `strategy.run` differs from one device. {message} {failures.WAY_BACK}"
             )
+        if when is When.UNEQUAL:
+            _needs_equal_parts.add(_watched.get())
 
 
 @functools.cache
@@ -75,8 +100,8 @@ def _install() -> None:
             **kwargs: Any,
         ) -> Any:
             found = original(tape, target, sources, output_gradients, *args, **kwargs)
-            if _is_watching.get():
-                dataflow.note_traced_tape(target if output_gradients is None else None, sources, found)
+            if _watched.get() is not None:
+                dataflow.note_traced_tape(target, sources, found, output_gradients)
             return found
 
         return tf.autograph.experimental.do_not_convert(gradient)

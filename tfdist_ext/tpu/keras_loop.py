@@ -90,6 +90,6 @@ class TPUHooks:
             replica, Cores(replica.index, replica.num_replicas), application, application.gradients
         )
 
-    def stream_of_replica(self, local_replica: int) -> int:
-        """See `KerasHooks`. Custom loops keep TensorFlow's behavior."""
-        return 0
+    def stream_of_replica(self, local_replica: int) -> int | tf.Tensor:
+        """See `KerasHooks`."""
+        return tf.distribute.get_replica_context().replica_id_in_sync_group

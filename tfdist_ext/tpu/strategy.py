@@ -8,7 +8,7 @@ from typing import Any
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.keras_seams import differences, patches
+from tfdist_ext.keras_seams import patches
 from tfdist_ext.keras_seams.hooks import HookedStrategy
 from tfdist_ext.tpu import custom_loops, failures, keras_loop
 
@@ -71,11 +71,7 @@ class TPUStrategy(HookedStrategy, tf.distribute.TPUStrategy):
     ) -> Any:
         """Runs a function on each core; see `tf.distribute.TPUStrategy.run`."""
         if self.match_single_device and self.num_replicas_in_sync > 1:
-            tf.autograph.experimental.do_not_convert(differences.note)(
-                "in `strategy.run` on a TPU, the cores are weighted equally, and generate the same random numbers",
-                "use `fit` with a custom `train_step`",
-            )
-            with custom_loops.watching():
+            with custom_loops.watching(fn, (args, kwargs)):
                 return super().run(fn, args, kwargs, options)
         return super().run(fn, args, kwargs, options)
 
