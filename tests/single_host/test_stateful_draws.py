@@ -223,6 +223,44 @@ def test_python_numbers_in_a_trace_are_one_constant_or_an_error():
         noise_with(1)
 
 
+OWN = np.random.default_rng()
+
+
+def own_noise(shape):
+    return OWN.normal(size=shape)
+
+
+class WithOwnGenerators(keras.layers.Layer):
+    def __init__(self):
+        super().__init__()
+        self.python, self.legacy = random.Random(1), np.random.RandomState(2)
+        OWN.bit_generator.state = np.random.default_rng(3).bit_generator.state
+
+    def factor(self):
+        return self.python.random() + self.legacy.uniform()
+
+    def call(self, x):
+        return x * self.factor() + own_noise(x.shape)
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
+@pytest.mark.full
+def test_a_layers_own_generators_equal_one_device_or_raise():
+    def run(strategy, is_eager):
+        def make():
+            model = keras.Sequential([keras.Input((3,)), WithOwnGenerators(), keras.layers.Dense(1)])
+            model.compile("sgd", "mse", run_eagerly=is_eager)
+            return model
+
+        return oracle.train(strategy, make, oracle.batched(oracle.regression_data(14), 7))
+
+    oracle.assert_same_run(run(oracle.mirrored(2), True), run(None, True))
+    with pytest.raises(ValueError, match=r"NumPy at .*test_stateful_draws.py:\d+.*run_eagerly=True"):
+        run(oracle.mirrored(2), False)
+
+
 class Interrupt(keras.callbacks.Callback):
     def on_train_batch_begin(self, batch, logs=None):
         if int(self.model.optimizer.iterations) == 4:

@@ -17,7 +17,14 @@ from absl import logging
 
 from tfdist_ext import compat, errors
 from tfdist_ext.data import batches
-from tfdist_ext.keras_seams import analyzed_steps, batching, belonging, known_code, python_state
+from tfdist_ext.keras_seams import (
+    analyzed_steps,
+    batching,
+    belonging,
+    known_code,
+    own_generators,
+    python_state,
+)
 from tfdist_ext.step import replica_state
 
 
@@ -90,6 +97,7 @@ def _eager_builds(model: keras.Model) -> Iterator[None]:
         if model.run_eagerly:
             watch(model)
             stack.enter_context(python_state.sparing_streams())
+            stack.callback(own_generators.States(model).restore)
         yield
 
 

@@ -14,6 +14,7 @@ import numpy as np
 import tensorflow as tf
 
 from tfdist_ext import compat
+from tfdist_ext.keras_seams import own_generators
 from tfdist_ext.step import replica_state
 
 DRAWS = "it draws random numbers in Python or NumPy"
@@ -23,14 +24,14 @@ _PLAIN = (*_NUMBERS, bool, str, type(None))
 
 
 class Snapshot:
-    """The attributes of a model's built layers.
+    """The attributes of a model's built layers, and the states of their generators.
 
     Args:
         model: The model.
         is_complete: Whether to cover flags, lists and TensorFlow's operation seeds, and not only numbers.
 
     Attributes:
-        drawn_at: The first line of a step that has used `random` or `np.random` within `restored`, or "".
+        drawn_at: The first line of a step that has drawn numbers in Python or NumPy within `restored`, or "".
     """
 
     def __init__(self, model: keras.Model, is_complete: bool = False):
@@ -41,6 +42,7 @@ class Snapshot:
         kinds = _PLAIN if self._is_complete else _NUMBERS
         layers = [vars(one) for one in compat.layers_of(self._model) if one.built or one is self._model]
         self._values = [(own, {k: v for k, v in own.items() if type(v) in kinds}) for own in layers]
+        self._generators = own_generators.States(self._model)
         self._lengths = [
             (value, len(value))
             for own in (layers if self._is_complete else ())
@@ -58,6 +60,7 @@ class Snapshot:
         for items, length in self._lengths:
             while len(items) > length:
                 items.pop()
+        self._generators.restore()
 
     def _state_size(self) -> tuple[int, int]:
         return len(self._model.variables), len(self._model.metrics)
@@ -72,6 +75,8 @@ class Snapshot:
             stack.enter_context(_private_streams(self._is_extra_draw))
             stack.callback(lambda: self.restore() if self._state_size() == size else self._take())
             yield
+            if self._state_size() == size:  # Otherwise they may have initialized weights.
+                self.drawn_at = self.drawn_at or self._generators.place_of_change()
 
     def _is_extra_draw(self) -> bool:
         """Returns whether the caller is a step. Input threads, and layers that the step builds, draw for real."""

@@ -14,7 +14,14 @@ from tfdist_ext import compat
 from tfdist_ext.collectives.device_sums import Value
 from tfdist_ext.data import batches
 from tfdist_ext.data.replicas import replica_values
-from tfdist_ext.keras_seams import adjustments, batch_statistics, gathered_calls, python_state, split_calls
+from tfdist_ext.keras_seams import (
+    adjustments,
+    batch_statistics,
+    gathered_calls,
+    own_generators,
+    python_state,
+    split_calls,
+)
 from tfdist_ext.keras_seams.draws import parts, stateful
 from tfdist_ext.step import packing
 from tfdist_ext.step.contribution import Contribution
@@ -77,7 +84,8 @@ class ReplicaRun:
             parts.without_eager_traces(plan.verdict.draws),
             python_state.drawing_once() if is_repeated else contextlib.nullcontext(),
         ):
-            results = strategy.extended.call_for_each_replica(self._on_replica, args=(batch.data,))
+            on_replica = self._on_repeating_replica if is_repeated else self._on_replica
+            results = strategy.extended.call_for_each_replica(on_replica, args=(batch.data,))
         if self._has_new_metrics:
             raise Replan("The results of metrics that the step has created were not watched.")
         results = [[value] if is_single else list(value.values) for value in results]
@@ -86,6 +94,14 @@ class ReplicaRun:
     @property
     def _has_new_metrics(self) -> bool:
         return len(self._model.metrics) != len(self._metrics)
+
+    def _on_repeating_replica(self, data: Any) -> list[Any]:
+        """Like `_on_replica`, but only the first one advances the model's own generators."""
+        states = own_generators.States(self._model)
+        results = self._on_replica(data)
+        if compat.local_replica(tf.distribute.get_replica_context()):
+            states.restore()
+        return results
 
     def _on_replica(self, data: Any) -> list[Any]:
         """Returns the replica's outputs, followed by its values to sum."""
