@@ -48,13 +48,14 @@ def test_a_pattern_keeps_its_server(tmp_path):
         assert rows_of(dataset) == {"__file__": [f"{SERVER}{path}".encode()], "day": [1]}
 
 
+@pytest.mark.parametrize("num_closed", [1, 2], ids=["log", "log and table"])
 @pytest.mark.parametrize("kind", LOGS)
-def test_a_log_that_cannot_be_listed_is_an_error(kind, tmp_path, monkeypatch):
+def test_a_log_that_cannot_be_listed_is_an_error(kind, num_closed, tmp_path, monkeypatch):
     path, log = write(tmp_path / "table/data/a.parquet", {"id": [1]}), tmp_path / "table" / LOGS[kind]
     write(log, b"{}")
 
     def listdir(folder, original=os.listdir):
-        if folder == str(log.parent):
+        if folder in map(str, log.parents[:num_closed]):
             raise PermissionError(folder)
         return original(folder)
 

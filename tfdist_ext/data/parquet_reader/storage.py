@@ -209,7 +209,7 @@ def visible_names(path: str, is_log: bool = False) -> list[str] | None:
     """Returns the names in a directory outside the selected data, or None if it is missing or access is denied.
 
     Raises:
-        OSError: The directory `is_log` of a table, and cannot be listed although its parent shows it.
+        OSError: The directory `is_log` of a table, and exists, but cannot be listed.
     """
     system = of(path)
 
@@ -228,9 +228,10 @@ def visible_names(path: str, is_log: bool = False) -> list[str] | None:
     if not isinstance(found, Exception):
         return found
     parent, _, name = path.rpartition("/")
-    if is_log and (siblings := visible_names(parent)) is not None:
-        if name not in siblings:
-            return None
+    siblings = visible_names(parent) if is_log else None
+    if siblings is not None and name not in siblings:
+        return None
+    if siblings is not None or (is_log and _is_known_to_exist(system, path)):
         raise OSError(
             f"Cannot list {path} ({found.__cause__ or found}), so the files may hold rows that their table has "
             "deleted. Get read access to it, or copy the current files out of the table."
@@ -238,6 +239,13 @@ def visible_names(path: str, is_log: bool = False) -> list[str] | None:
     if found.__cause__ is not None:
         messages.warn_once(f"Cannot look for a table's log or other partitions in {path}: {found.__cause__}")
     return None
+
+
+def _is_known_to_exist(system: Storage, path: str) -> bool:
+    try:
+        return system.exists(path)
+    except Exception:  # An object store denies access to a prefix whether or not it has objects.
+        return False
 
 
 def in_parallel(request: Callable[[str], _Result], paths: Sequence[str]) -> list[_Result]:
