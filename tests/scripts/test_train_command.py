@@ -140,7 +140,8 @@ OWN_STRATEGY = """
     strategy = {}
     with strategy.scope():
         model = new_model()
-    note(json.dumps([fit(model), model.distribute_strategy is strategy, np.random.rand()]))
+    draws = np.random.rand(), random.random(), float(tf.random.uniform([]))
+    note(json.dumps([fit(model), model.distribute_strategy is strategy, *draws]))
     """
 
 
@@ -150,15 +151,42 @@ OWN_STRATEGY = """
     [
         ("tfdist_ext.MultiWorkerMirroredStrategy(peer_timeout_seconds=60)", 2, 2),
         ("tf.distribute.MirroredStrategy()", 1, 1),
-        ("getattr(tfdist_ext, 'MultiWorkerMirroredStrategy')()", 2, 1),
+        ("getattr(tfdist_ext, 'MultiWorkerMirroredStrategy')()", 2, 2),
+        ("keras.utils.set_random_seed(1) or getattr(tfdist_ext, 'MultiWorkerMirroredStrategy')()", 2, 1),
     ],
 )
 def test_a_script_keeps_its_strategy(strategy, num_workers, num_streams, tmp_path):
     done = jobs.succeeded(jobs.train(tmp_path, script(tmp_path, OWN_STRATEGY.format(strategy))))
     found = [json.loads(line.partition(" ")[2]) for line in notes(tmp_path)]
     assert [entry[:2] for entry in found] == [[num_workers, True]] * num_workers
-    assert len({entry[2] for entry in found}) == num_streams
+    assert [len({entry[column] for entry in found}) for column in (2, 3, 4)] == [num_streams] * 3
     assert ("still share one random seed" in done.stderr) == (num_streams < num_workers)
+
+
+OWN_PASS = """
+    from parts import *
+    strategy = tf.distribute.get_strategy()
+    def own(context):
+        return tf.data.Dataset.range(7).shard(context.num_input_pipelines, context.input_pipeline_id).batch(2)
+    batches = strategy.distribute_datasets_from_function(own)
+    note([strategy.gather(batch, 0).numpy().tolist() for batch in batches])
+    with open("log", "a") as log:
+        log.write("once")
+    try:
+        strategy.distribute_datasets_from_function(lambda _: tf.data.Dataset.range(7).shuffle(7).batch(2))
+    except ValueError as error:
+        print(error)
+    strategy.distribute_datasets_from_function(lambda _: tf.data.Dataset.range(RANK, 8, 2).shuffle(4).batch(2))
+    fit(new_model())
+    """
+
+
+@pytest.mark.full
+def test_a_script_reads_a_dataset_function_that_divides_the_examples(tmp_path):
+    done = jobs.succeeded(jobs.train(tmp_path, "--workers", "2", script(tmp_path, OWN_PASS)))
+    assert "returns the same batches on every worker" in done.stdout
+    assert sorted(notes(tmp_path)) == [f"{rank} [[0, 2, 1, 3], [4, 6, 5]]" for rank in (0, 1)]
+    assert (tmp_path / "log").read_text() == "once"
 
 
 @pytest.mark.full

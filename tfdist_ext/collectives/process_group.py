@@ -47,7 +47,7 @@ class OperationObserver(Protocol):
         """Runs after that. The operation completes even while this blocks."""
 
     def bypassing(self) -> None:
-        """Runs when a collective is traced that will run outside the group, in TensorFlow's runtime."""
+        """Runs before collectives are set up that TensorFlow's runtime starts by itself, in a graph or a pipeline."""
 
 
 class ProcessGroup:

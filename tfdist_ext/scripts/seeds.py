@@ -63,6 +63,23 @@ def set_in_tensorflow(seed: int, *, is_stored: bool) -> None:
     unseeded_input.install()
 
 
+def withdraw(seed: int) -> bool:
+    """Undoes `set_everywhere` for a generated seed, and returns whether no stream still follows it.
+
+    A stream of Python or NumPy that has changed stays, because the script may have seeded it.
+    """
+    if generated_seed.is_in_force():
+        tf.random.set_seed(None)
+    seed %= FIRST_GENERATED_SEED
+    is_python_unused = random.getstate() == random.Random(seed).getstate()
+    is_numpy_unused = all(map(np.array_equal, np.random.get_state(), np.random.RandomState(seed).get_state()))
+    if is_python_unused:
+        random.seed()
+    if is_numpy_unused:
+        np.random.seed(secrets.randbits(32))
+    return is_python_unused and is_numpy_unused
+
+
 def _read_or_store(directory: str, seed: int) -> int:
     directory = directory.removeprefix("file://").removeprefix("local://")
     content = json.dumps({"format_version": _FORMAT_VERSION, "seed": seed}).encode()

@@ -20,10 +20,10 @@ from tfdist_ext.contracts import savable
 from tfdist_ext.keras_seams import hooks, optimizers, trainer
 from tfdist_ext.loop import loop as loops
 from tfdist_ext.loop.participant import Logs, Participant, Stage
-from tfdist_ext.scripts import leaders_arrays
+from tfdist_ext.scripts import leaders_arrays, seeds
 from tfdist_ext.scripts.files.elastic_guard import ElasticGuard
 from tfdist_ext.scripts.fork_guard import ForkGuard
-from tfdist_ext.scripts.seeds import SharedRandomness
+from tfdist_ext.scripts.request import FIRST_GENERATED_SEED
 from tfdist_ext.scripts.turns import Turns
 from tfdist_ext.synchronous import leader_first
 
@@ -73,10 +73,12 @@ class WholeScript:
         self.strategy, self.has_run_a_loop = strategy, False
         # Elastic workers start at any time, and share only the seed.
         run = f"{seed}/{checkpoints}" if checkpoints is not None or _is_elastic(strategy) else None
-        self.randomness = SharedRandomness(group, seed, run)
+        self.randomness = seeds.SharedRandomness(group, seed, run)
         self.turns = Turns(group) if group is not None and takes_turns else None
         self._scope: contextlib.AbstractContextManager[object] | None = None
         self._has_handed_over = False
+        # A run that resumes needs its stored seed.
+        self._generated_seed = seed if seed >= FIRST_GENERATED_SEED and checkpoints is None else None
         self._preparing = contextlib.ExitStack()
         self._forks = ForkGuard(strategy)
         if group is not None:
@@ -160,7 +162,8 @@ class WholeScript:
         if self.turns is not None:
             self.turns.stop()
             self.turns.files.state.put("direct", True)
-        if has_several_tasks:
+        is_unseeded = self._generated_seed is not None and seeds.withdraw(self._generated_seed)
+        if has_several_tasks and not is_unseeded:
             logging.warning(
                 "The script creates its own strategy, which is used from here on. All workers still share one random "
                 "seed. To avoid that, start the script with `tfdist-ext run`."

@@ -151,6 +151,7 @@ def _check_sources(
         input_agreement.check_sharded_files(datasets[0], num_pipelines, group)
     input_agreement.check_orders_before_shards(datasets, num_pipelines, group)
     input_agreement.check_orders_before_selections(datasets, group)
+    input_agreement.check_generated_orders(datasets, group)
     input_agreement.check_sliced_files(datasets, group)
 
 

@@ -57,6 +57,9 @@ class ExchangingPipeline:
         Returns:
             What `wrap` returned; once it is garbage, the workers stop exchanging for it.
         """
+        # The exchange runs on the pipeline's threads, so workers that take turns would wait for each other.
+        for observer in self._extended.process_group.observers:
+            observer.bypassing()
         self._next_number = number
         iterator = wrap(self._dataset)
         self._read = iterator.close_when_garbage()

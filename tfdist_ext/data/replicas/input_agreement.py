@@ -15,7 +15,7 @@ import tensorflow as tf
 
 from tfdist_ext import compat, errors, task_comparison
 from tfdist_ext.contracts import IndexedSource
-from tfdist_ext.data import file_samples, fingerprints, graph_fingerprints, messages
+from tfdist_ext.data import file_samples, fingerprints, generated_seed, graph_fingerprints, messages
 from tfdist_ext.task_comparison import Group
 
 _MAX_COMPUTED_NAMES = 100_000
@@ -141,13 +141,45 @@ def _selection_by_position(dataset: tf.data.Dataset) -> dict[str, Any] | None:
             earlier, orders = earlier or stages, orders or before
     if not selectors:
         return None
-    parts = []
-    for stage in (one for one in earlier if not _orders_before(one)):
-        parts += [repr(compat.dataset_settings(stage)), *_code_of(stage)]
-        parts += map(fingerprints.of_tensor, compat.source_tensors(stage))
+    parts = _describe([stage for stage in earlier if not _orders_before(stage)])
     parts += [f"shard {index}" for _, _, index in compat.shard_steps(earlier[0])]
     has_offset = any(name != "_TakeDataset" for name, *_ in selectors)
     return {"source": parts, "selectors": selectors, "orders": orders, "has_offset": has_offset}
+
+
+def check_generated_orders(datasets: Sequence[tf.data.Dataset], group: Group | None) -> None:
+    """Checks that the input pipelines of a dataset function do not rely on unseeded shuffles to differ.
+
+    Raises:
+        ValueError: They are all the same, because the seed that `train` has generated is shared.
+    """
+    first, *others = _of_all(list(map(_of_generated_order, datasets)), group)
+    if first and others and all(other == first for other in others):
+        raise ValueError(
+            "The dataset function returns the same batches on every worker, because the workers of a script share "
+            "one seed. Divide the examples with `dataset.shard(context.num_input_pipelines, "
+            "context.input_pipeline_id)`, or pass the dataset itself to `fit`."
+        )
+
+
+def _of_generated_order(dataset: tf.data.Dataset) -> str | None:
+    """Returns a fingerprint of a pipeline that shuffles with the generated seed, and runs no Python code."""
+    stages = list(compat.dataset_nodes(dataset, compat.reader_inputs))
+    seeds = [compat.dataset_settings(stage).get("seed") for stage in stages]
+    if not generated_seed.is_in_force() or compat.global_seed() not in seeds or compat.shard_steps(dataset):
+        return None
+    graphs = (function.graph for stage in stages for function in compat.dataset_functions(stage))
+    if any("PyFunc" in node.op for graph in graphs for node in graph_fingerprints.nodes_of(graph)):
+        return None
+    return fingerprints.of_bytes(" ".join(_describe(stages)).encode())
+
+
+def _describe(stages: Sequence[tf.data.Dataset]) -> list[str]:
+    parts = []
+    for stage in stages:
+        parts += [repr(compat.dataset_settings(stage)), *_code_of(stage)]
+        parts += map(fingerprints.of_tensor, compat.source_tensors(stage))
+    return parts
 
 
 def _code_of(stage: tf.data.Dataset) -> list[str]:
