@@ -53,6 +53,10 @@ def train(strategy, is_eager, loss=keras_loss, change=lambda g, w: g, total=None
     return np.concatenate([np.ravel(weight) for weight in model.get_weights()])
 
 
+def with_one_weight(errors, _):
+    return keras.losses.MeanSquaredError("mean_with_sample_weight")(tf.zeros_like(errors), errors, 0.5)
+
+
 def replicas():
     return tf.distribute.get_strategy().num_replicas_in_sync
 
@@ -202,6 +206,7 @@ WRONG = {
 }
 RIGHT = {
     "keras loss": {},
+    "one sample weight": {"loss": with_one_weight, "extra": 3},
     "normalized": {"normalizes": True},
     "mean of a keras loss": {"loss": lambda e, m: tf.reduce_mean([keras_loss(e, m), keras_loss(2 * e, m)])},
     "sum": {"loss": lambda e, _: tf.reduce_sum(tf.reduce_mean(tf.square(e), -1)) / BATCH_SIZE},
@@ -459,6 +464,15 @@ def test_a_keras_step_must_not_scale_by_the_replicas(name):
         ValueError, match=r"scales by the number of replicas at .*test_custom_loop_errors.py:"
     ):
         fit(oracle.mirrored(2), PORTED[name])
+
+
+@pytest.mark.full
+def test_one_sample_weight_in_a_keras_step():
+    def reduce(losses):
+        return with_one_weight(losses[:, None], None) / 100
+
+    expected = fit(tf.distribute.get_strategy(), reduce)
+    np.testing.assert_allclose(fit(oracle.mirrored(2), reduce), expected, rtol=0, atol=oracle.TOLERANCE)
 
 
 @pytest.mark.full

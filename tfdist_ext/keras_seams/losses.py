@@ -84,13 +84,26 @@ def _within_replicas(scale, value):
     return value if hooks_outside_of_replicas() is not None else scale(value)
 
 
-def _reduce_weighted_values(original, *args, **kwargs):
+def _reduce_weighted_values(
+    original, values, sample_weight=None, mask=None, reduction="sum_over_batch_size", dtype=None
+):
     replica = replica_state.current_replica()
+    is_distributed = replica is not None or is_tpu(tf.distribute.get_strategy())
+    if (
+        is_distributed
+        and reduction == "mean_with_sample_weight"
+        and mask is None
+        and sample_weight is not None
+    ):
+        weight = keras.ops.convert_to_tensor(sample_weight, dtype=dtype)
+        if weight.shape.rank == 0:  # Keras divides by it, and not by its sum over the examples.
+            sample_weight, reduction = keras.ops.cast(weight != 0, weight.dtype), "sum"
+    args = values, sample_weight, mask, reduction, dtype
     if replica is None:
-        return _reduced_on_core(original, *args, **kwargs)
+        return _reduced_on_core(original, *args)
     before, replica.recording.reduces_loss = replica.recording.reduces_loss, True
     try:
-        return _reduced(original, *args, **kwargs)
+        return _reduced(original, *args)
     finally:
         replica.recording.reduces_loss = before
 
@@ -98,10 +111,10 @@ def _reduce_weighted_values(original, *args, **kwargs):
 def _reduced_on_core(
     original: Callable[..., tf.Tensor],
     values: tf.Tensor,
-    sample_weight: tf.Tensor | None = None,
-    mask: tf.Tensor | None = None,
-    reduction: str = "sum_over_batch_size",
-    dtype: str | None = None,
+    sample_weight: tf.Tensor | None,
+    mask: tf.Tensor | None,
+    reduction: str,
+    dtype: str | None,
 ) -> tf.Tensor:
     """In a custom loop on a TPU, weights a core's mean by its part of the mask or of the sample weights."""
     loss, context = (
