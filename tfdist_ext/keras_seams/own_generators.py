@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import random
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import keras
@@ -48,26 +48,26 @@ class States:
 def _state(generator: Any) -> Any:
     if isinstance(generator, np.random.Generator):
         return generator.bit_generator.state
-    return generator.get_state(legacy=False) if hasattr(generator, "get_state") else generator.getstate()
+    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state(legacy=False)
 
 
 def _named_by(layer: keras.Layer) -> Iterator[tuple[Any, str]]:
     """Yields the generators that a layer's step can reach by name. One that only the input uses is left out."""
+
+    def callees(function: types.FunctionType) -> list[types.FunctionType]:
+        return [
+            one for one in _own_functions(_values(function, layer)) if one.__globals__ is function.__globals__
+        ]
+
     roots = [*(getattr(type(layer), name, None) for name in _METHODS), *vars(layer).values()]
-    for root in filter(_is_own_function, roots):
-
-        def callees(function: types.FunctionType, root: types.FunctionType = root) -> list[Any]:
-            called = filter(_is_own_function, _values(function, layer))
-            return [one for one in called if one.__globals__ is root.__globals__]
-
-        for function in reachable([root], callees):
-            for value in _values(function, layer):
-                if isinstance(value, _KINDS) and not isinstance(value, random.SystemRandom):
-                    yield value, f"{function.__code__.co_filename}:{function.__code__.co_firstlineno}"
+    for function in reachable(_own_functions(roots), callees):
+        for value in _values(function, layer):
+            if isinstance(value, _KINDS) and not isinstance(value, random.SystemRandom):
+                yield value, f"{function.__code__.co_filename}:{function.__code__.co_firstlineno}"
 
 
-def _is_own_function(value: object) -> bool:
-    return isinstance(value, types.FunctionType) and not known_code.is_known(value)
+def _own_functions(values: Iterable[object]) -> list[types.FunctionType]:
+    return [one for one in values if isinstance(one, types.FunctionType) and not known_code.is_known(one)]
 
 
 def _values(function: types.FunctionType, layer: keras.Layer) -> Iterator[Any]:

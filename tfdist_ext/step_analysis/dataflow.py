@@ -338,7 +338,7 @@ def _call_of(tensor: tf.Tensor) -> tuple[list[tf.Tensor], list[tf.Tensor]] | Non
         forward = dict.fromkeys(filter(None, map(compat.forward_operation, backward)))
         inner = set(reachable([one for op in forward for one in producers(op)], producers))
         # A sum has no backward operation, so its terms become separate targets.
-        call = ([op.outputs[0] for op in forward if op not in inner], []) if forward else None
+        call = ([op.outputs[0] for op in forward if op not in inner], list[tf.Tensor]()) if forward else None
         for result in (one for op in backward for one in op.outputs if not hasattr(one, _CALL)):
             setattr(result, _CALL, call)
     return getattr(tensor, _CALL, None)

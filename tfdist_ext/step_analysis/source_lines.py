@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import linecache
 import os
 import traceback
 from collections.abc import Hashable, Iterable, Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import keras
 import tensorflow as tf
@@ -67,6 +68,14 @@ def line_of(op: tf.Operation) -> Line | None:
     """Returns the line that created an operation."""
     own = (frame for frame in reversed(op.traceback or ()) if _is_of_user(frame.filename))
     return next((Line(frame.filename, frame.lineno) for frame in own), None)
+
+
+def code_of(function: Any) -> Hashable:
+    """Returns what identifies the code of a callable, even if the program wraps it anew for each call."""
+    if isinstance(function, tf.types.experimental.PolymorphicFunction):
+        function = function.python_function
+    function = function.func if isinstance(function, functools.partial) else function
+    return function.__code__ if inspect.isfunction(function) or inspect.ismethod(function) else type(function)
 
 
 def current_line() -> Line | None:

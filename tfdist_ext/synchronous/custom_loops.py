@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import collections
 import contextlib
-import functools
-import inspect
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -62,15 +60,8 @@ def watching(replica: ReplicaState, function: Callable[..., Any], batches: objec
     """
     is_watched = replica.num_replicas > 1 and replica.strategy.match_single_device
     if is_watched and tf.executing_eagerly():
-        function = function.func if isinstance(function, functools.partial) else function
-        is_python = inspect.isfunction(function) or inspect.ismethod(function)
         rows = [1] if replica.rows is None else replica.rows.numpy().tolist()
-        key = (
-            function.__code__ if is_python else type(function),
-            replica.index,
-            min(rows) == max(rows),
-            all(rows),
-        )
+        key = source_lines.code_of(function), replica.index, min(rows) == max(rows), all(rows)
         _calls[key] += 1
         is_watched = _calls[key].bit_count() == 1 or bool(_unchecked)
     if not is_watched:

@@ -13,7 +13,7 @@ import tensorflow as tf
 from tfdist_ext import compat
 from tfdist_ext.step import replica_state
 from tfdist_ext.step.capture import Application
-from tfdist_ext.step_analysis import dataflow
+from tfdist_ext.step_analysis import dataflow, source_lines
 from tfdist_ext.step_analysis.replica_scaling import Rules, When
 from tfdist_ext.tpu import failures
 
@@ -32,9 +32,7 @@ _needs_equal_parts: set[object] = set()
 def watching(function: Callable[..., Any], arguments: object) -> Iterator[None]:
     """Encloses a call of `strategy.run`, in which `check_application` applies and batch statistics are global."""
     _install()
-    function = getattr(function, "python_function", function)
-    function = function.func if isinstance(function, functools.partial) else function
-    token = _watched.set(code := getattr(function, "__code__", type(function)))
+    token = _watched.set(code := source_lines.code_of(function))
     try:
         with compat.intercepting_operations((compat.BATCH_MOMENTS,), _global_moments):
             yield
