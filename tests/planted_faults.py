@@ -120,6 +120,8 @@ def check(case, dtype, strategy=None, cluster=None, policy="Synchronous"):
     strategy = strategy or tfdist_ext.MultiWorkerMirroredStrategy(match_single_device=False)
     if case == "seeds":  # All workers must choose the same integer.
         random.seed(0)
+    if case == "noise":  # Without a seed, one device does not reproduce its numbers either.
+        tf.random.set_seed(0)
     floatx, dtype_policy = keras.config.floatx(), keras.config.dtype_policy()
     keras.config.set_floatx(dtype)
     keras.config.set_dtype_policy(dtype)

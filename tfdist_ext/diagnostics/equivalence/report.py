@@ -16,9 +16,9 @@ _ADVICE = {
     BATCH_NORMALIZATION: "Each replica normalizes with the statistics of its own examples. Use a mirrored "
     "or TPU strategy without `match_single_device=False`, or use LayerNormalization.",
     RANDOM_DRAWS: "The step draws random numbers that this strategy cannot match to one device, for example with "
-    "`tf.random` under XLA or on parameter servers. This is normally harmless, but can hide other causes: use "
-    "`keras.random` with a `SeedGenerator` for the whole batch, or disable the noise, and check again. A TPU draws "
-    "other numbers than the CPU, so disable the noise there.",
+    "`tf.random` without a global seed, under XLA or on parameter servers. This is normally harmless, but can hide "
+    "other causes: use `keras.random` with a `SeedGenerator` for the whole batch, or disable the noise, and check "
+    "again. A TPU draws other numbers than the CPU, so disable the noise there.",
     LOSS_REDUCTION: "The loss or its gradients depend on how the batch is split. Write the loss as for one device, "
     "without scaling by the number of replicas, and verify any `tfdist_ext.batch.reduction` declaration. On a TPU, "
     "also remove `match_single_device=False`.",

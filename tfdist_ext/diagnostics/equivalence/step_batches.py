@@ -13,9 +13,10 @@ from tfdist_ext.checkpoint.workers.participants import Participants
 
 def chief_batches(dataset: tf.data.Dataset, number: int, workers: Participants) -> list[Any]:
     """Returns, on every worker, up to `number` batches of the chief's dataset."""
+    own = list(dataset.take(number))  # On all workers, because it advances the order of a seeded shuffle.
     encoded = [
         [None if leaf is None else tf.io.serialize_tensor(leaf).numpy() for leaf in _leaves(batch)]
-        for batch in (dataset.take(number) if workers.index == 0 else ())
+        for batch in (own if workers.index == 0 else ())
     ]
     template = tf.nest.map_structure(
         lambda spec: None if spec.value_type is type(None) else spec, dataset.element_spec
