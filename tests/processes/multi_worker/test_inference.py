@@ -154,7 +154,8 @@ def counts_of_calls():
 def test_messages_and_python_calls_per_batch_and_traces_per_call(worker_pool):
     for found, traces_of_one_example in worker_pool.run(counts_of_calls, timeout_seconds=300):
         messages, calls, _ = found.pop("fit")
-        assert messages == 1  # With the seed of the dropout and the moving statistics.
+        # The gradients, with the seed of the dropout, and the statistics of the batch in both passes.
+        assert messages == 3
         assert calls < 250
         for name, (messages, calls, traces) in found.items():
             assert (messages, traces_of_one_example) == (0, 0)

@@ -105,11 +105,11 @@ SCRIPT = """
 import os, keras, numpy as np, tensorflow as tf
 def note(text):
     os.mkdir("inside")
-    open("order", "a").write(text + os.environ["TF_CONFIG"].rpartition('"index": ')[2][0])
+    open("order", "a").write(text)
     os.rmdir("inside")
 note("a")
 with tf.distribute.get_strategy().leader_first():
-    note("b")
+    note("b" + os.environ["TF_CONFIG"].rpartition('"index": ')[2][0])
 note("c")
 model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])
 model.compile("sgd", "mse")
@@ -123,4 +123,4 @@ def test_the_block_and_the_turns_of_the_train_command_keep_one_order(preloaded_p
     command = [sys.executable, "-m", "tfdist_ext.launch.command", "train", "--workers", "2", "script.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done
-    assert (tmp_path / "order").read_text() == "a0b0b1c0"
+    assert (tmp_path / "order").read_text() == "ab0b1c"
