@@ -78,8 +78,8 @@ def test_a_drawn_seed_is_printed_and_kept_with_the_checkpoints(tmp_path):
     killed = jobs.train(tmp_path, *command, KILL_AT="worker:0/20")
     resumed = jobs.succeeded(jobs.train(tmp_path, *command))
     (seed,) = {re.search(r"--seed (\d+)", done.stderr)[1] for done in (killed, resumed)}
-    jobs.plain(tmp_path / "plain", seed, SCRIPT)
-    assert_equal(results_in(tmp_path), results_in(tmp_path / "plain"))
+    jobs.succeeded(jobs.train(tmp_path / "whole", "--seed", seed, SCRIPT))
+    assert_equal(results_in(tmp_path), results_in(tmp_path / "whole"))
     other = jobs.train(tmp_path, "--seed", int(seed) + 1, *command)
     assert other.returncode == 1 and f"has seed {seed}" in other.stderr.splitlines()[-1]
 
