@@ -138,6 +138,35 @@ def test_other_content_under_one_name_is_an_error(step, tmp_path):
     assert f"{run.line_of('# Here.')}, which would be lost" in run.done.stderr
 
 
+ARCHIVES = """
+    import gzip, tarfile, zipfile
+    fit()
+    with gzip.GzipFile("a.gz", "wb", mtime=RANK) as file:
+        file.write(b"text")
+    with zipfile.ZipFile("a.zip", "w") as archive:
+        archive.writestr(zipfile.ZipInfo("a", (2000 + RANK, 1, 1, 0, 0, 0)), "text")
+    with tarfile.open("a.tar.gz", "w:gz") as archive:  # Here.
+        member = tarfile.TarInfo({name})
+        member.mtime = RANK
+        archive.addfile(member)
+    """
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "code"), [("'a'", 0), ("str(RANK)", 1)], ids=["times", "members"])
+def test_archives_may_differ_only_in_their_times(name, code, tmp_path):
+    run = folders.Run(tmp_path, "two workers", ARCHIVES.format(name=name), tail="")
+    assert run.done.returncode == code, run.done.stderr
+    assert (f"{run.line_of('# Here.')}, which would be lost" in run.done.stderr) == bool(code)
+
+
+@pytest.mark.full
+def test_a_script_that_does_not_read_its_rank_may_write_what_differs(tmp_path):
+    source = "import keras, os\nopen('process', 'w').write(str(os.getpid()))\nkeras.Variable(0.0)"
+    jobs.succeeded(jobs.train(tmp_path, "--workers", "2", jobs.write(tmp_path, source)))
+    assert (tmp_path / "process").read_text().isdigit()
+
+
 @pytest.mark.full
 def test_a_native_write_that_cannot_be_undone_is_an_error(tmp_path):
     body = """

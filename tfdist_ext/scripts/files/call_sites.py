@@ -130,11 +130,11 @@ def user_files() -> Iterator[str]:
     """Yields the files of the script and of the user's modules that it has imported."""
     for name, module in list(sys.modules.items()):
         # Ordinary attribute access would load a lazy module.
-        file = issubclass(type(module), ModuleType) and object.__getattribute__(module, "__dict__").get(
-            "__file__"
-        )
-        if isinstance(file, str) and file.endswith(".py") and _kind_of(name, file)[0] is _Code.USER:
-            yield file
+        names = object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
+        # The launcher's module has the name of a main program.
+        if isinstance(file := names.get("__file__"), str) and names.get("__package__") != "tfdist_ext.launch":
+            if file.endswith(".py") and _kind_of(name, file)[0] is _Code.USER:
+                yield file
 
 
 @functools.lru_cache(maxsize=1 << 14)

@@ -5,10 +5,16 @@ from __future__ import annotations
 import filecmp
 import functools
 import glob
+import gzip
+import hashlib
 import os
 import pathlib
 import re
 import sys
+import tarfile
+import zipfile
+import zlib
+from typing import Any
 
 from tfdist_ext.scripts.files import call_sites, paths
 
@@ -77,8 +83,31 @@ def has_other_content(path: str, substitute: str, start: int) -> bool:
         while chunk := own.read(_CHUNK_BYTES):
             if chunk != (expected := real.read(len(chunk))):
                 if _TIME.sub("", chunk.decode("latin-1")) != _TIME.sub("", expected.decode("latin-1")):
-                    return True
+                    return not _are_equal_archives(path, substitute)
     return False
+
+
+def _are_equal_archives(one: str, other: str) -> bool:
+    """Compares two archives by what they contain, because their headers hold times."""
+
+    def contents(path: str) -> object:
+        if one.endswith((".npz", ".zip")):
+            with zipfile.ZipFile(path) as archive:
+                return [(x.filename, x.CRC) for x in archive.infolist()]
+        if one.endswith((".tar", ".tar.bz2", ".tar.gz", ".tar.xz", ".tgz")):
+            with tarfile.open(path) as tar:
+                return [(x.name, x.isfile() and _digest(tar.extractfile(x))) for x in tar]
+        with gzip.open(path) as file:
+            return _digest(file)
+
+    try:
+        return contents(one) == contents(other)
+    except (OSError, EOFError, tarfile.TarError, zipfile.BadZipFile, zlib.error):
+        return False
+
+
+def _digest(file: Any) -> bytes:
+    return hashlib.file_digest(file, "blake2b").digest()
 
 
 def is_in_name(path: str, rank: int) -> bool:
