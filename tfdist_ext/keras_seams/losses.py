@@ -96,7 +96,8 @@ def _reduce_weighted_values(
         and sample_weight is not None
     ):
         weight = keras.ops.convert_to_tensor(sample_weight, dtype=dtype)
-        if weight.shape.rank == 0:  # Keras divides by it, and not by its sum over the examples.
+        # Keras divides by a scalar weight, and not by its sum over the examples.
+        if weight.shape.rank == 0 and len(keras.ops.shape(values)):
             sample_weight, reduction = keras.ops.cast(weight != 0, weight.dtype), "sum"
     args = values, sample_weight, mask, reduction, dtype
     if replica is None:
@@ -117,10 +118,8 @@ def _reduced_on_core(
     dtype: str | None,
 ) -> tf.Tensor:
     """In a custom loop on a TPU, weights a core's mean by its part of the mask or of the sample weights."""
-    loss, context = (
-        original(values, sample_weight, mask, reduction, dtype),
-        tf.distribute.get_replica_context(),
-    )
+    loss = original(values, sample_weight, mask, reduction, dtype)
+    context = tf.distribute.get_replica_context()
     if context is None or not is_tpu(context.strategy) or context.num_replicas_in_sync == 1:
         return loss
     if (own := _own_denominator(values, sample_weight, mask, reduction, dtype)) is None:

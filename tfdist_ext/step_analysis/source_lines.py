@@ -70,7 +70,7 @@ def line_of(op: tf.Operation) -> Line | None:
     return next((Line(frame.filename, frame.lineno) for frame in own), None)
 
 
-def code_of(function: Any) -> Hashable:
+def code_of(function: Any) -> object:
     """Returns what identifies the code of a callable, even if the program wraps it anew for each call."""
     if isinstance(function, tf.types.experimental.PolymorphicFunction):
         function = function.python_function

@@ -164,9 +164,10 @@ def check_generated_orders(datasets: Sequence[tf.data.Dataset], group: Group | N
 
 def _of_generated_order(dataset: tf.data.Dataset) -> str | None:
     """Returns a fingerprint of a pipeline that shuffles with the generated seed, and runs no Python code."""
+    if not generated_seed.is_in_force() or compat.shard_steps(dataset):
+        return None
     stages = list(compat.dataset_nodes(dataset, compat.reader_inputs))
-    seeds = [compat.dataset_settings(stage).get("seed") for stage in stages]
-    if not generated_seed.is_in_force() or compat.global_seed() not in seeds or compat.shard_steps(dataset):
+    if all(compat.dataset_settings(stage).get("seed") != compat.global_seed() for stage in stages):
         return None
     graphs = (function.graph for stage in stages for function in compat.dataset_functions(stage))
     if any("PyFunc" in node.op for graph in graphs for node in graph_fingerprints.nodes_of(graph)):
