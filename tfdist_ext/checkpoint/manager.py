@@ -467,17 +467,12 @@ class TrainingCheckpointManager:
         attempt = f"{self._joined.token}{self._num_attempts:04x}"
         self.statistics["num_bytes"] = reduced.part.num_bytes
         name = layout.folder_name(layout.COMMITTED, self.state.step, attempt)
-        is_replicated = not (
-            self._is_incremental or reduced.part.spans_workers or len(self.participants.task_names) == 1
-        )
         is_first_of_leader = is_first and self.leadership.is_elastic
         if is_first_of_leader and restored_steps.has_own_disks(self.state.strategy, self.directory.path):
             self.second_copy.warn("elastic workers keep no copy")
         return save_job.SaveJob(
             part=reduced.part,
-            manifest=save_job.new_manifest(
-                self.state, specs, pieces, metrics, attempt, reduced.bases, is_replicated=is_replicated
-            ),
+            manifest=save_job.new_manifest(self.state, specs, pieces, metrics, attempt, reduced.bases),
             attempt=attempt,
             directory=self.directory,
             directory_is_shared=all(self._joined.sees_directory),

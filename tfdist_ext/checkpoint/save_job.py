@@ -21,7 +21,7 @@ from absl import logging
 
 from tfdist_ext import errors, events
 from tfdist_ext.checkpoint import failed_runs
-from tfdist_ext.checkpoint.copies.disk import REPLICATED, SEQUENCE, next_sequence
+from tfdist_ext.checkpoint.copies.disk import SEQUENCE, next_sequence
 from tfdist_ext.checkpoint.copies.second_copy import SecondCopy
 from tfdist_ext.checkpoint.format import chains, layout, owner_lock
 from tfdist_ext.checkpoint.format.bundle_index import bundle_slices
@@ -264,8 +264,6 @@ def new_manifest(
     metrics,
     attempt,
     bases: tuple[str, ...],
-    *,
-    is_replicated: bool = False,
 ) -> Manifest:
     """Describes a checkpoint as far as it is known before its files are.
 
@@ -276,7 +274,6 @@ def new_manifest(
         metrics: Numbers by name.
         attempt: Token of the save.
         bases: The checkpoints on which it builds.
-        is_replicated: Whether a second host can write the variables from its own memory.
     """
     strategy = state.strategy
     position = state.position
@@ -294,7 +291,7 @@ def new_manifest(
             for key, (dtype, shape) in shared_specs.items()
         ),
         pieces=tuple(pieces),
-        cluster={"workers": list(state.participants.task_names), REPLICATED: is_replicated},
+        cluster={"workers": list(state.participants.task_names)},
         fingerprint={
             "tfdist_ext": sys.modules["tfdist_ext"].__version__,
             "tensorflow": tf.__version__,

@@ -20,7 +20,7 @@ from tfdist_ext.checkpoint.format import layout, owner_lock, plain_data
 from tfdist_ext.checkpoint.format.directory import Directory
 from tfdist_ext.checkpoint.format.saved_position import REPLAY
 from tfdist_ext.checkpoint.policies.keep_policies import KeepPolicy
-from tfdist_ext.checkpoint.state import random_streams
+from tfdist_ext.checkpoint.state import callback_code, random_streams
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.stores.opening import lock_of
 from tfdist_ext.checkpoint.workers import save_part
@@ -28,6 +28,7 @@ from tfdist_ext.checkpoint.workers.background import BackgroundWriter
 from tfdist_ext.checkpoint.workers.participants import Alone, Participants
 from tfdist_ext.contracts import savable
 from tfdist_ext.data import fingerprints
+from tfdist_ext.loop.callbacks import nested
 from tfdist_ext.loop.participant import Logs
 
 # The state of these callbacks depends on which worker writes, and does not affect training.
@@ -100,7 +101,11 @@ class Survivor:
         """Finds out whether a callback has other state on some worker. Runs on all, after an epoch's first step."""
         if self._workers:
             self._are_callbacks_equal = False  # Also if a worker is lost now.
-            found = self.participants.gather(_fingerprint_of(self._callbacks_state), "state of the callbacks")
+            assert self.state.callbacks is not None
+            # Without the rank, the state of any worker is one that a single process could have.
+            may_part = any(map(callback_code.parts_workers, nested(self.state.callbacks.given)))
+            own = None if may_part else _fingerprint_of(self._callbacks_state)
+            found = self.participants.gather(own, "state of the callbacks")
             self._are_callbacks_equal = None not in found and len(set(found)) == 1
 
     def can_save(self) -> bool:
@@ -200,9 +205,7 @@ class Survivor:
         attempt = layout.new_attempt()
         return save_job.SaveJob(
             part=dataclasses.replace(part, python=first, python_of_others=others),
-            manifest=save_job.new_manifest(
-                state, part.specs, pieces, metrics, attempt, (), is_replicated=True
-            ),
+            manifest=save_job.new_manifest(state, part.specs, pieces, metrics, attempt, ()),
             attempt=attempt,
             directory=self.directory,
             directory_is_shared=True,

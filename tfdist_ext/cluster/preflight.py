@@ -101,6 +101,16 @@ def context(on_mismatch: str = "error") -> dict[str, Any]:
     }
 
 
+def allows_difference(name: str) -> bool:
+    """Returns whether the user accepts a resume that is inexact in the named way."""
+    return name in context()["may_differ"]
+
+
+def how_to_continue(name: str) -> str:
+    """Returns the sentence that ends the message about a resume that `allows_difference` can permit."""
+    return f"To continue in spite of that, set {task_comparison.MAY_DIFFER}={name}."
+
+
 def check_records(
     records: Sequence[Mapping[str, Any]], *, on_mismatch: Literal["error", "warn"] = "error"
 ) -> None:

@@ -150,6 +150,7 @@ TABLE: tuple[Patch, ...] = (
     # --- Saving ---
     *_all(keras.callbacks.BackupAndRestore, "_save_model on_train_end", "self, ...", "Only the chief keeps a backup."),
     *_all(keras_state.keras_saving, "save_model save_weights_only", "model, filepath, ...", _KEPT),
+    Patch(keras_state.keras_saving, "load_weights_only", "model, filepath, ...", "A restart rejects a stale file."),
     Patch(keras_state.keras_saving, "get_attr_skipset", "obj_type", "One worker can save alone, also in the scope."),
     Patch(keras_state.keras_h5_saving, "save_model_to_hdf5", "model, filepath, ...", _KEPT),
     *_all(keras_state.keras_saving.H5IOStore, "__init__ close", "self, ...", _STAGED),

@@ -136,9 +136,9 @@ class CallbackObjects(CallbackStates):
                     pieces[piece.name] = dataclasses.replace(piece, captured=False, reason=reason)
         return list(pieces.values())
 
-    def report_outside_state(self, name: str, reason: str) -> Piece:
+    def report_outside_state(self, piece: Piece) -> Piece:
         """See `CallbackStates`. The script's warnings name each piece once."""
-        return Piece(name=f"callbacks/{name}", captured=False, reason=reason)
+        return piece
 
 
 def _held(value: object) -> list[Any]:

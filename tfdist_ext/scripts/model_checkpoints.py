@@ -293,9 +293,12 @@ class _CheckpointedFit(CheckpointedFit):
                         if not one.startswith(PLATFORM)
                     ),
                 ]
-            if any(found):
-                once(
-                    f"{call} is restored from its checkpoint, which does not reflect changes in "
-                    f"{names.listing(filter(None, found), 5)}. {new_run}",
-                    "changes",
-                )
+            reason = any(found) * (
+                f"{call} is restored from its checkpoint, which does not reflect changes in "
+                f"{names.listing(filter(None, found), 5)}. {new_run}"
+            )
+            if self.state.fit > 1 and saved.platform == self.state.platform:
+                is_other_start = start.has_lost_new_edits or self._owner.first_weights.have_changed
+                start.require_exact("weights", reason * is_other_start)
+            if reason:
+                once(reason, "changes")

@@ -42,6 +42,20 @@ class OwnBest(keras.callbacks.Callback):
         self.best = logs["loss"] if self.model.distribute_strategy.is_leader else None
 
 
+class LateCount(keras.callbacks.Callback):
+    """Has the same state on all workers until the second step of the second epoch."""
+
+    def on_train_batch_end(self, batch, logs=None):
+        if self.model.distribute_strategy.is_leader and int(self.model.optimizer.iterations) == 7:
+            self.late = batch
+
+
+class Steps:
+    """Counts the steps of this process. Attributes of a class are not saved."""
+
+    num_run = 0
+
+
 class Batches(keras.utils.PyDataset):
     def __len__(self):
         return 5
@@ -62,6 +76,7 @@ def train(folder, kind, victim=None, has_own_disks=False, is_distributed=True):
         tfdist_ext.MultiWorkerMirroredStrategy(shard_optimizer=kind == "sharded") if is_distributed else None
     )
     rank, steps = strategy.extended.worker_index if strategy else 0, []
+    Steps.num_run = 0
     keras.utils.set_random_seed(3)
     with (strategy or tf.distribute.get_strategy()).scope():
         layers = [
@@ -76,6 +91,7 @@ def train(folder, kind, victim=None, has_own_disks=False, is_distributed=True):
 
     def note(batch, logs):
         steps.append(batch)
+        Steps.num_run += 1
         if rank == victim and len(steps) == KILLED_AFTER:
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -91,8 +107,8 @@ def train(folder, kind, victim=None, has_own_disks=False, is_distributed=True):
         keras.callbacks.LambdaCallback(on_train_batch_end=note),
         manager.keras_callback(),
     ]
-    if kind == "own callback":
-        callbacks.append(OwnBest())
+    if kind in ("own callback", "late callback"):
+        callbacks.append(OwnBest() if kind == "own callback" else LateCount())
     if kind in ("own streams", "own seeds and python"):
         np.random.seed(rank)
         callbacks[0] = keras.callbacks.LambdaCallback(
@@ -103,7 +119,7 @@ def train(folder, kind, victim=None, has_own_disks=False, is_distributed=True):
             Batches() if "python" in kind else data, epochs=3, shuffle=False, verbose=0, callbacks=callbacks
         )
     files = sorted(path.name for path in pathlib.Path(folder).glob("*.h5"))
-    return model.get_weights(), history.history["loss"], len(steps), files
+    return model.get_weights(), [*history.history["loss"], len(steps)], Steps.num_run, files
 
 
 def lose(worker_pool, folder, **arguments):
@@ -139,7 +155,7 @@ def test_a_lost_worker_costs_no_step(worker_pool, tmp_path, victim, kind, has_ow
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    "kind", ["two updates", "sharded", "own streams", "own callback", "own seeds and python"]
+    "kind", ["two updates", "sharded", "own streams", "own callback", "late callback", "own seeds and python"]
 )
 def test_survivors_save_nothing_that_is_half_applied_or_incomplete(worker_pool, tmp_path, kind):
     lose(worker_pool, tmp_path, kind=kind, victim=2)

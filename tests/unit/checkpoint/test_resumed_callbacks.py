@@ -3,6 +3,8 @@
 The right values are those of the run that was not cut, in the same process with the same seeds.
 """
 
+import itertools
+
 import keras
 import numpy as np
 import pytest
@@ -278,14 +280,14 @@ def test_a_callback_that_two_fits_share_keeps_what_the_first_left(tmp_path):
 
 
 def test_state_in_a_closure_gives_one_warning_unless_it_is_saved(tmp_path, caplog):
-    model, seen, counter = linear(), [], tf.Variable(0)
+    model, seen, counter = linear(), itertools.count(1), tf.Variable(0)
     manager = TrainingCheckpointManager(TrainingState(model, counter=counter), tmp_path, save=EverySteps(1))
     callbacks = [
         keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: counter.assign_add(1)),
-        keras.callbacks.LearningRateScheduler(lambda epoch: seen.append(epoch) or 0.1 / len(seen)),
+        keras.callbacks.LearningRateScheduler(lambda epoch: 0.1 / next(seen)),
     ]
     model.fit(
         np.ones((4, 3)), np.ones(4), epochs=3, verbose=0, callbacks=[*callbacks, manager.keras_callback()]
     )
-    (warning,) = [message for message in caplog.messages if "starts over after a restart" in message]
+    (warning,) = [message for message in caplog.messages if "lack some state" in message]
     assert "`LearningRateScheduler`" in warning and "it uses `seen`, which" in warning

@@ -66,11 +66,11 @@ class Job:
         assert len({str(future.exception()) for future in futures}) == 1
         futures[0].result()
 
-    def save(self, step, folder="", replica=None, is_replicated=True, keep=2, date=0.0):
+    def save(self, step, folder="", replica=None, keep=2, date=0.0):
         directory = CheckpointDirectory(os.path.join(self.roots[0], folder))
         with directory.begin(step) as draft:
             files = tuple(draft.seal(variables(step).write(draft.path("state"))))
-            cluster = {disk.REPLICATED: is_replicated, disk.SEQUENCE: disk.next_sequence(directory.records())}
+            cluster = {disk.SEQUENCE: disk.next_sequence(directory.records())}
             manifest = Manifest(
                 step=step, attempt=draft.attempt, files=files, cluster=cluster, created_unix_seconds=date
             )
@@ -266,19 +266,6 @@ def test_a_name_that_is_remembered_as_missing_is_asked_for_again(tmp_path, monke
     assert os.listdir(tmp_path) == ["run"]
 
 
-def test_a_large_sharded_checkpoint_is_reported_once_and_so_is_its_loss(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(plan, "MAX_SENT_BYTES", 100)
-    job = Job(tmp_path, "ab")
-    for step in (1, 2):
-        job.save(step, is_replicated=False)
-    assert (
-        held(tmp_path / "b") == [] and caplog.text.count("are copied only if") == 1 and "s3://" in caplog.text
-    )
-    shutil.rmtree(tmp_path / "a")
-    with pytest.raises(errors.CheckpointCorruptError, match="none of these hosts has its checkpoints"):
-        Job(tmp_path, "ab")
-
-
 def test_a_full_disk_of_the_keeper_is_a_warning_and_of_a_new_chief_an_error(tmp_path, monkeypatch, caplog):
     def seal(draft, names):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -300,7 +287,7 @@ def test_a_full_disk_of_the_keeper_is_a_warning_and_of_a_new_chief_an_error(tmp_
 def test_the_chief_of_parameter_servers_keeps_a_copy_on_a_serving_host(tmp_path, monkeypatch, caplog):
     job = ServedJob(tmp_path, "abc", monkeypatch)
     for step in (1, 2, 3):
-        job.save(step, "model-1", is_replicated=False)
+        job.save(step, "model-1")
     assert not caplog.text and os.listdir(tmp_path / "c/run") == [".run"]
     job = ServedJob(tmp_path, "cab", monkeypatch)
     assert all(held(tmp_path / host / "run", "model-1") == [2, 3] for host in "abc")

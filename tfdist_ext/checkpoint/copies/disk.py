@@ -26,8 +26,6 @@ from tfdist_ext.checkpoint.tensors.snapshot import Snapshot
 from tfdist_ext.checkpoint.workers.save_part import SHARED
 
 RUN_FILE = ".run"
-REPLICATED = "replicated"
-"""The key in `Manifest.cluster` that marks a checkpoint whose variables every worker held."""
 SEQUENCE = "sequence"
 """The key in `Manifest.cluster` of `Held.sequence`."""
 _LOCAL = file_system.LocalFileSystem()
@@ -58,16 +56,15 @@ class RunDisk:
 
         Args:
             copied: Checkpoints to trust. Models that have exactly those are omitted.
-            is_thorough: Whether to read the tensors of those that another host may have.
+            is_thorough: Whether to read their tensors.
         """
         held, set_aside = [], []
         changed = {posixpath.dirname(path) for path in set(self.paths()) ^ set(copied)}
         for folder, directory in self._directories():
             known: dict[str, str | None] = {}
             for record in directory.records() if folder in changed else ():
-                one = _held(folder, record)
-                is_deep = is_thorough and one.is_affordable
-                is_intact = one.path in copied or directory.check(record, deep=is_deep, known=known) is None
+                is_copied = posixpath.join(folder, record.name) in copied
+                is_intact = is_copied or directory.check(record, deep=is_thorough, known=known) is None
                 held.append(_held(folder, record, is_intact=is_intact))
             set_aside += [
                 posixpath.join(folder, name.replace(layout.SET_ASIDE, layout.COMMITTED, 1))
@@ -236,9 +233,7 @@ def _held(folder: str, record: CheckpointRecord, *, is_intact: bool = True) -> H
     return Held(
         path=posixpath.join(folder, record.name),
         date=manifest.created_unix_seconds,
-        num_bytes=sum(one.num_bytes for one in manifest.files if not one.name.startswith(layout.ATTACHED)),
         bases=[posixpath.join(folder, name) for name in record.bases],
-        is_replicated=bool(manifest.cluster.get(REPLICATED, True)),
         is_intact=is_intact,
         sequence=manifest.cluster.get(SEQUENCE, 0),
     )

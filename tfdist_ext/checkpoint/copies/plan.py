@@ -6,8 +6,6 @@ import posixpath
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-# The size up to which state that only the chief has in one piece is sent after every save.
-MAX_SENT_BYTES = 1 << 30
 _TICK = 1e-4
 
 
@@ -17,18 +15,14 @@ class Held(NamedTuple):
     Attributes:
         path: Relative to the directory of the run.
         date: Of its commit, by the clock of the host that was the chief.
-        num_bytes: The size of its variables and of its other files, except for model files.
         bases: The paths of the checkpoints on which it builds.
-        is_replicated: Whether every worker held all of its variables.
         is_intact: Whether its files match its manifest.
         sequence: One more than that of the newest checkpoint at its commit; 0 if its release did not count.
     """
 
     path: str
     date: float
-    num_bytes: int = 0
     bases: Sequence[str] = ()
-    is_replicated: bool = True
     is_intact: bool = True
     sequence: int = 0
 
@@ -36,11 +30,6 @@ class Held(NamedTuple):
     def folder(self) -> str:
         """The subdirectory of its model, or an empty string."""
         return posixpath.dirname(self.path)
-
-    @property
-    def is_affordable(self) -> bool:
-        """Whether it is copied to another host."""
-        return self.is_replicated or self.num_bytes <= MAX_SENT_BYTES
 
     @property
     def age(self) -> tuple[int, float]:
@@ -92,12 +81,10 @@ class Update(NamedTuple):
     Attributes:
         sent: The checkpoints to send, in order.
         deleted: Those to delete afterwards.
-        too_large: A checkpoint that is the newest of its model and is not copied, or an empty string.
     """
 
     sent: Sequence[str]
     deleted: Sequence[str]
-    too_large: str
 
 
 def plan_start(chief: Disk, others: Mapping[int, Disk]) -> Start:
@@ -171,14 +158,13 @@ def plan_update(chief: Disk, copied: Collection[str]) -> Update:
     newest: dict[str, Held] = {}
     for one in sorted((one for one in chief.held if one.is_intact), key=lambda one: one.date):
         newest[one.folder] = one
-        if one.path not in held and one.is_affordable and held.issuperset(one.bases):
+        if one.path not in held and held.issuperset(one.bases):
             held.add(one.path)
             sent.append(one.path)
     current = {folder for folder, one in newest.items() if one.path in held}
     gone = set(copied) - {one.path for one in chief.held}
     expired = {path for path in gone if posixpath.dirname(path) in current or path in chief.set_aside}
-    too_large = next((one.path for one in newest.values() if one.path not in held), "")
-    return Update(sent, sorted(expired, reverse=True), too_large)
+    return Update(sent, sorted(expired, reverse=True))
 
 
 def _newest(held: Sequence[Held], folder: str) -> tuple[int, float]:

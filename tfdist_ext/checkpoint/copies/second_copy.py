@@ -90,7 +90,7 @@ class SecondCopy:
             return self.warn("no other host can keep a copy there") if len(self._places) > 1 else None
         try:
             copied = [path for path in on(keeper, RunDisk.paths) if path not in self._damaged]
-            run, (sent, deleted, too_large) = on(0, RunDisk.plan_update, self._run, copied)
+            run, (sent, deleted) = on(0, RunDisk.plan_update, self._run, copied)
             on(keeper, RunDisk.mark, run)
             while self._unmarked:  # These hosts can then tell a lost run from a new one.
                 with contextlib.suppress(errors.CheckpointError):
@@ -99,11 +99,6 @@ class SecondCopy:
                 self._transfer(path, 0, keeper)
             self._damaged = ()
             on(keeper, RunDisk.delete, *deleted)
-            if too_large:
-                limit = plan.MAX_SENT_BYTES / 2**30
-                self.warn(
-                    f"checkpoints of more than {limit:g} GiB are copied only if every worker holds them"
-                )
         except errors.CheckpointError as error:
             self.warn(f"the copy on {self._places[keeper]} failed: {str(error).removesuffix('.')}")
         finally:

@@ -13,7 +13,18 @@ from tfdist_ext.checkpoint.format.saved_position import SavedPosition
 from tfdist_ext.checkpoint.format.saved_settings import SavedSettings
 
 Plain = dict[str, Any]
-_SUMMARY = {"step", "epoch", "fit", "finished_fits", "ends_fit", "platform", "settings", "start", "input"}
+_SUMMARY = {
+    "step",
+    "epoch",
+    "fit",
+    "finished_fits",
+    "ends_fit",
+    "platform",
+    "settings",
+    "start",
+    "input",
+    "call",
+}
 
 
 def python_file(worker: int) -> str:
@@ -85,6 +96,7 @@ class SavedState:
         stopped_within: The `batch`, `metrics` and `log_files` at a stop within an epoch.
         within: Whether training continues within the pass over the input.
         batches_of_pass: The length of a pass that Keras had counted.
+        call: The `epochs` argument and the global `seed` of the latest call, in the process that saved.
         start: Fingerprints of the `seed`, `weights` and `ids` with which the call started.
         settings: The settings with which it started.
         paths: The names of the variables, by key.
@@ -96,6 +108,7 @@ class SavedState:
         after_end: The `random` and `objects` with which the call returned, if its end could change anything.
         input: The position in the training data.
         files: In the chief's record, the model files of the calls so far, oldest first.
+        uncaptured: Why the state of callbacks that steer training is incomplete, by the name of the piece.
         plain: The record as it is stored. The remaining fields are parsed by the objects that wrote them.
     """
 
@@ -110,6 +123,7 @@ class SavedState:
     stopped_within: Plain | None = None
     within: bool = False
     batches_of_pass: int | None = None
+    call: Plain | None = None
     start: Plain | None = None
     settings: SavedSettings = dataclasses.field(default_factory=SavedSettings)
     paths: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -120,6 +134,7 @@ class SavedState:
     is_end_edited: bool = False
     after_end: Plain | None = None
     files: Sequence[SavedFile] | None = None
+    uncaptured: dict[str, str] = dataclasses.field(default_factory=dict)
     plain: Plain = dataclasses.field(default_factory=dict)
     worker: int = 0
     input: SavedPosition | None = None

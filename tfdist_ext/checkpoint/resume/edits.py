@@ -67,6 +67,7 @@ class Edits:
         is_edited: Whether any worker has changed weights since then.
         may_have_trained: Whether steps of a custom loop may be among the changes.
         are_kept: Whether there are edits, and they stay in place of the restored values.
+        are_new: Whether `resolve` has found a lost edit that the saved run had certainly not made.
         after: The fingerprints after the restore, if `resolve` has needed them.
     """
 
@@ -80,7 +81,7 @@ class Edits:
         self._has_baseline = bool(baseline and baseline.digests)
         self.may_have_trained = self.event != CREATED and (self.event == RESTORED or not self._has_baseline)
         self.is_edited = any(participants.gather(bool(self._touched), "edited weights", stream="restore"))
-        self.are_kept = False
+        self.are_kept = self.are_new = False
         self.after: Digests | None = None
         self._restored: Digests = {}
         self._by_callbacks: set[int] = set()
@@ -121,7 +122,8 @@ class Edits:
         if restored is None or self._model is None:
             return start, []
         is_new_day = extends and self._state.fit <= 1
-        lost = self._overwritten(saved, is_new_day, is_requested) | self._by_callbacks
+        lost, new = self._overwritten(saved, is_new_day, is_requested)
+        lost |= self._by_callbacks
         known = saved["ids"] if saved else None
         repeats = extends and not is_requested
         if repeats:
@@ -132,6 +134,7 @@ class Edits:
         for table in tables:
             if edits := list(table.journal.edits):
                 lost -= set(map(id, table.variables))
+                new -= set(map(id, table.variables))
                 pending = (
                     edits if is_new_day else [edit for edit in edits if edit.digest not in (known or ())]
                 )
@@ -139,22 +142,32 @@ class Edits:
                 _repeat(table, repeated, restored.step)
                 if len(repeated) < len(pending):
                     lost.add(id(table.variable))
+                    self.are_new |= known is not None and any(edit.digest not in known for edit in pending)
             elif table.journal.num_bytes and is_new_day:
                 lost.add(id(table.variable))
+                self.are_new = True
+        self.are_new |= bool(new)
         return start, [weight.path for weight in weights if id(weight) in lost]
 
-    def _overwritten(self, saved: Mapping[str, Any] | None, is_new_day: bool, is_requested: bool) -> set[int]:
+    def _overwritten(
+        self, saved: Mapping[str, Any] | None, is_new_day: bool, is_requested: bool
+    ) -> tuple[set[int], set[int]]:
+        """Returns the weights whose edits may be lost, and those among them that differ from the saved run's start."""
         start = weight_digests.comparable(self._before, saved["weights"] if saved else [])
         differing = weight_digests.changed(self._before, start)
         found = self._touched if is_new_day else self._touched - (start.keys() - differing)
+        is_same_seed = (
+            saved is not None and saved["seed"] is not None and saved["seed"] == seeds_of(self._model)
+        )
         if saved and (self.event == CREATED or not self._has_baseline) and self._state.position is not None:
             # Edits before the manager existed show only against the start of the saved run. Under another seed they
             # look like the initialization; a plain restart then has no reason to make new ones, but a new day has.
-            is_same_seed = saved["seed"] is not None and saved["seed"] == seeds_of(self._model)
             if is_same_seed or (is_new_day and not is_requested):
                 found = found | differing
         self.after = weight_digests.of_model(self._model) if found else None
-        return found & weight_digests.changed(self.after or {}, self._before)
+        lost = found & weight_digests.changed(self.after or {}, self._before)
+        certain = differing if is_same_seed else differing & self._touched if is_new_day else set()
+        return lost, lost & certain
 
 
 def seeds_of(model: keras.Model | None) -> str | None:

@@ -13,6 +13,7 @@ from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.resume import (
     earlier_calls,
     edits,
+    inexact,
     other_runs,
     restoring,
     stock_position,
@@ -30,6 +31,7 @@ from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import names, object_graph
 from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
+from tfdist_ext.data import generated_seed
 
 
 class Resumer:
@@ -193,10 +195,16 @@ class Resumer:
                 state.settings = repeated.settings
         if restored and (resumption or (process.has_restored and not plan.is_skipped)):
             pending.keep()
+        seed = None if generated_seed.is_in_force() else compat.global_seed()
+        state.call = {"epochs": call.epochs, "seed": seed}
         state.callbacks = fit.create_states()
         if repeated:
             state.callbacks.resume(repeated.callbacks)
-        return FitStart(state, self._reader, fit, plan, restored, pending)
+        start = FitStart(state, self._reader, fit, plan, restored, pending)
+        if plan.saved and call.number == 1 and not (fit.is_matched or process.has_restored or repeated):
+            is_chief = self._participants.index == 0
+            start.require_exact("seed", inexact.other_seed(plan.saved, seed) if is_chief else "")
+        return start
 
     def _number(self, fit: Fit) -> Call:
         state, epochs = self._state, (compat.initial_epoch_argument(self._state.model), fit.params["epochs"])

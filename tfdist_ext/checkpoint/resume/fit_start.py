@@ -12,36 +12,30 @@ from typing import Any, NamedTuple
 import keras
 from absl import logging
 
-from tfdist_ext import compat, errors, task_comparison
+from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format.saved_position import REPLAY
 from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.resume import (
     earlier_calls,
     edits,
+    inexact,
     restoring,
     stock_position,
     unfinished,
 )
 from tfdist_ext.checkpoint.resume.plan import Action, Plan
 from tfdist_ext.checkpoint.resume.restoring import Reader, Restored
-from tfdist_ext.checkpoint.state import early_checks, log_files, resumed_input
+from tfdist_ext.checkpoint.state import early_checks, input_code, log_files, resumed_input, stale_files
 from tfdist_ext.checkpoint.state.callback_states import CallbackStates
 from tfdist_ext.checkpoint.state.epoch_reading import EpochReading, read_reproducibly
 from tfdist_ext.checkpoint.state.held_state import HeldState
 from tfdist_ext.checkpoint.state.input_rewind import InputRewind
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
-from tfdist_ext.checkpoint.tensors import weight_digests
+from tfdist_ext.checkpoint.tensors import object_graph, weight_digests
 from tfdist_ext.cluster import preflight
 from tfdist_ext.contracts import SourcedDataset, savable
 from tfdist_ext.loop.callbacks import nested
-
-_REPLAY = "replay"
-_OTHER_BATCHES = (
-    "The training data yields other batches than before step {}, so the rest of that pass would skip some examples and "
-    "repeat others. Undo changes of the data, and seed its random generators. To continue in spite of that, set "
-    f"{task_comparison.MAY_DIFFER}={_REPLAY}."
-)
 
 
 class Fit(NamedTuple):
@@ -136,7 +130,12 @@ class FitStart:
                     )
                 )
             yield
-            self.callbacks.begun([*state.variable_objects().values(), *state.in_code.find().values()])
+            running = compat.RunningFit.current()
+            inputs = (running.epochs.given, running.validation_data) if running else ()
+            self.callbacks.begun(
+                [*state.given_objects(), *state.in_code.find().values()],
+                list(input_code.reachable(root for data in inputs for root in input_code.roots_of(data))),
+            )
         self._put_files_back()
         if saved and not self.is_complete:
             for callback in nested(fit.callbacks):
@@ -159,6 +158,19 @@ class FitStart:
             self._continue(saved, dataset)
         elif plan.position:
             self._go_to(plan.position)
+
+    def require_exact(self, name: str, reason: str) -> None:
+        """Raises on all workers if any has a reason why the resume is not exact, unless `name` may differ."""
+        own = "" if preflight.allows_difference(name) else reason
+        if reason := next(
+            filter(None, self._participants.gather(own, f"exact {name}", stream="restore")), ""
+        ):
+            raise errors.CheckpointError(f"{reason} {preflight.how_to_continue(name)}", path=self._path)
+
+    @property
+    def has_lost_new_edits(self) -> bool:
+        """Whether `lost_edits` are certainly not those that the saved run had made too."""
+        return bool(self.lost_edits) and self._pending.are_new
 
     def release(self) -> None:
         """Frees the record and the files that were sent to this worker."""
@@ -199,7 +211,8 @@ class FitStart:
             folder, is_chief = self.restored.path, self._participants.index == 0
             saved = (self.restored.saved if is_chief else SavedState.read(folder)).files
             if saved is not None or self.is_complete:
-                self.callbacks.files.put_back(saved, folder, self.callbacks.locate, warns=is_chief)
+                changed = self.callbacks.files.put_back(saved, folder, self.callbacks.locate, warns=is_chief)
+                stale_files.guard(changed if self.is_complete and is_chief else ())
 
     def _put_back(self, saved: SavedState) -> list[str]:
         assert self._held is not None
@@ -231,6 +244,13 @@ class FitStart:
     def _continue(self, saved: SavedState, dataset: Any) -> None:
         state, reading = self._state, self._fit.reading
         assert self.restored is not None
+        initial_epoch = compat.initial_epoch_argument(self._model)
+        lost = {
+            name: why
+            for name, why in saved.uncaptured.items()
+            if not object_graph.matches(name, state.allow_missing)
+        }
+        self.require_exact("callbacks", inexact.lost_callbacks(saved.step, lost))
         compat.set_first_epoch(self._model, saved.epoch)
         if saved.input is None:
             return
@@ -239,12 +259,13 @@ class FitStart:
             saved, self._position, dataset, self._participants, is_verified=is_python,
             runs_user_code=any(map(_is_user_defined, self._fit.callbacks)),
         )  # fmt: skip
+        self.require_exact(
+            "data", inexact.missed_day(saved, resumed.changes, initial_epoch, self._fit.params["epochs"])
+        )
         if state.fit_input is not None:
             state.fit_input.load(saved.fit_input, resumed)
             is_lost = state.fit_input.has_lost_place(saved.fit_input)
-            is_lost = is_lost and _REPLAY not in preflight.context()["may_differ"]
-            if self._participants.gather(is_lost, "replayed input", stream="restore")[0]:
-                raise errors.CheckpointError(_OTHER_BATCHES.format(saved.step), path=self._path)
+            self.require_exact("replay", inexact.other_batches(saved) if is_lost else "")
         self.restored.go_to_input(self._position, resumed)
         reading.first_step, reading.batches_of_pass = resumed.first_step, resumed.batches_of_pass
         reading.doubts_length = resumed.doubts_length

@@ -6,7 +6,7 @@ from tfdist_ext.checkpoint.format.saved_settings import changes
 from tfdist_ext.checkpoint.format.saved_state import SavedState
 from tfdist_ext.checkpoint.resume import edits
 from tfdist_ext.checkpoint.resume.plan import Call, Process
-from tfdist_ext.checkpoint.state.input_changes import InputDescription
+from tfdist_ext.checkpoint.state.input_changes import DATA, FILES, InputDescription
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import object_graph
 from tfdist_ext.data import generated_seed
@@ -29,7 +29,8 @@ def differences(
     is_comparable = (
         not is_matched if call.number == 1 else call.needs_final_states or call.required is not None
     )
-    if not is_comparable or finished.platform != state.platform:
+    is_same_platform = finished.platform == state.platform
+    if not is_comparable or not (is_same_platform or (call.number == 1 and finished.call)):
         return []
     found: dict[str, str] = {}
     if (
@@ -42,8 +43,10 @@ def differences(
         )
         if generated_seed.is_in_force():
             found.pop("seed", None)
+    if not is_same_platform:  # Another strategy describes the same model and transformations differently.
+        found = {key: text for key, text in found.items() if key in (FILES, DATA)}
     if call.number == 1:
-        found |= changes(state.settings.model, finished.settings.model)
+        found |= changes(state.settings.model, finished.settings.model) if is_same_platform else {}
         seeds = (finished.start or {}).get("seed"), edits.seeds_of(state.model)
         is_given = None not in seeds and not generated_seed.is_in_force()
         if is_given and seeds[0] != seeds[1] and not process.has_restored:

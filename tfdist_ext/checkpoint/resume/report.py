@@ -7,15 +7,21 @@ from absl import logging
 
 from tfdist_ext.checkpoint.failed_runs import weights_not_finite
 from tfdist_ext.checkpoint.format.saved_state import SavedState
-from tfdist_ext.checkpoint.resume import edits
+from tfdist_ext.checkpoint.resume import edits, inexact
 from tfdist_ext.checkpoint.resume.fit_start import FitStart
+from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
 from tfdist_ext.checkpoint.state.input_changes import InputDescription
 from tfdist_ext.checkpoint.state.training_state import TrainingState
+from tfdist_ext.checkpoint.tensors import object_graph
 
 
 def log(start: FitStart, state: TrainingState, epochs: int) -> None:
-    """Logs which edits are lost, and what the call does. Runs on every worker."""
+    """Reports lost edits, and logs what the call does. Runs on every worker."""
     plan, reason = start.plan, start.plan.reason
+    # Without the final state of the previous call, the same code makes other edits.
+    if plan.saved and (state.fit == 1 or not object_graph.matches(EARLIER_FITS, state.allow_missing)):
+        is_comparable = start.has_lost_new_edits and plan.saved.platform == state.platform
+        start.require_exact("weights", inexact.lost_edits(state.step, start.lost_edits) * is_comparable)
     edits.warn_of_lost(start.lost_edits, state.step)
     if start.is_complete and not plan.is_skipped and (restored := start.restored) and plan.saved:
         if plan.saved.stopped and (failure := weights_not_finite(state.model)):

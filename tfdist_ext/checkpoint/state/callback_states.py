@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import keras
@@ -19,6 +19,7 @@ from absl import logging
 from tfdist_ext import deprecated
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
+from tfdist_ext.checkpoint.state import callback_code
 from tfdist_ext.checkpoint.state.callback_attributes import (
     VARIABLES,
     is_always_state,
@@ -33,6 +34,8 @@ from tfdist_ext.checkpoint.state.callback_attributes import (
 from tfdist_ext.checkpoint.state.outside_state import OutsideState
 from tfdist_ext.checkpoint.state.written_files import WrittenFiles
 
+# The entry of the `OutsideState`. No class has this name.
+_OUTSIDE = "/outside"
 # They say how one fit is shown.
 _SHOWS_ONLY = (
     "ProgbarLogger",
@@ -87,6 +90,7 @@ class CallbackStates:
     Attributes:
         given: All of the callbacks.
         files: The model files that they save.
+        uncaptured: The pieces that the latest `pieces` found incomplete, of callbacks that steer training.
     """
 
     def __init__(self, callbacks: Sequence[Any], own: Sequence[Any] = (), baselines: Baselines | None = None):
@@ -99,8 +103,11 @@ class CallbackStates:
             baselines.setdefault(id(callback), (callback, _attributes(callback, self.is_saved_otherwise)))
         self._first = {name: baselines[id(callback)][1] for name, callback in self._callbacks.items()}
         self._begun = self._first
-        self._watched = [one for one in callbacks if one not in own and not self.has_state_dict(one)]
-        self._outside: dict[str, OutsideState] = {}
+        watched = [one for one in callbacks if one not in own and not self.has_state_dict(one)]
+        self._watched = dict(zip(_names(watched), watched, strict=True))
+        self._outside = OutsideState({})
+        self._reported: set[str] = set()
+        self.uncaptured: list[Piece] = []
         self._edits: dict[str, dict[str, bytes]] = {}
 
     def locate(self, path: str) -> str:
@@ -136,27 +143,28 @@ class CallbackStates:
         """Returns whether a callback defines its own state."""
         return hasattr(callback, "state_dict")
 
-    def report_outside_state(self, name: str, reason: str) -> Piece | None:
-        """Warns once about state that a callback keeps outside its attributes, or returns a piece that says so."""
-        del self._outside[name]
-        logging.warning("Some state of the callback `%s` starts over after a restart: %s.", name, reason)
+    def report_outside_state(self, piece: Piece) -> Piece | None:
+        """Warns once about state that a callback keeps outside its attributes, or returns the piece that says so."""
+        if (name := piece.name.partition("/")[2]) not in self._reported:
+            self._reported.add(name)
+            logging.warning("Checkpoints lack some state of the callback `%s`: %s.", name, piece.reason)
         return None
 
-    def begun(self, saved: Sequence[object] = ()) -> None:
-        """Notes what the callbacks are after all `on_train_begin`; `saved` has the other objects of checkpoints."""
+    def begun(self, saved: Sequence[object] = (), of_input: Collection[object] = ()) -> None:
+        """Notes what the callbacks are after all `on_train_begin`; see `OutsideState` for the arguments."""
         held = [value for callback in self._callbacks.values() for value in vars(callback).values()]
         saved = [*saved, *filter(self.is_restored_in_place, held)]
-        self._outside = {
-            name: OutsideState(callback, saved)
-            for name, callback in zip(_names(self._watched), self._watched, strict=True)
-        }
+        self._outside = OutsideState(self._watched, saved, of_input)
         self._begun = {
             name: _attributes(callback, self.is_saved_otherwise) for name, callback in self._callbacks.items()
         }
 
     def state(self) -> dict[str, Any]:
         """Returns the state by name of the callback, as plain data."""
-        return {name: self._state_of(name) for name in self._callbacks}
+        state = {name: self._state_of(name) for name in self._callbacks}
+        if outside := self._outside.state():
+            state[_OUTSIDE] = {"kind": "outside", "state": outside}
+        return state
 
     def attribute_pieces(self) -> list[Piece]:
         """Like `pieces`, without the state outside the callbacks, which shows only during training."""
@@ -164,12 +172,17 @@ class CallbackStates:
 
     def pieces(self) -> list[Piece]:
         """Says of each callback whether it can be saved as it is now."""
-        pieces = dict(zip(self._callbacks, self.attribute_pieces(), strict=True))
-        for name, outside in list(self._outside.items()):
-            if changed := ", ".join(f"`{one}`" for one in outside.changed()):
-                reason = f"it uses {changed}, which can change while training; keep that in an attribute of a callback"
-                if piece := self.report_outside_state(name, reason):
-                    pieces[name] = piece
+        pieces = {piece.name: piece for piece in self.attribute_pieces()}
+        found = dict(zip(self._callbacks, pieces.values(), strict=True))
+        incomplete = [(self._callbacks[name], one) for name, one in found.items() if not one.captured]
+        for name, paths in self._outside.unsaved().items():
+            listed = ", ".join(f"`{path}`" for path in paths[:5])
+            reason = f"it uses {listed}, which can change while training and cannot be saved; keep plain data instead"
+            piece = Piece(name=f"callbacks/{name}", captured=False, reason=reason)
+            incomplete.append((self._watched[name], piece))
+            if self.report_outside_state(piece):
+                pieces[piece.name] = piece
+        self.uncaptured = [piece for callback, piece in incomplete if callback_code.steers_training(callback)]
         return list(pieces.values())
 
     def load(self, state: dict[str, Any]) -> list[str]:
@@ -178,8 +191,12 @@ class CallbackStates:
         Returns:
             Sentences about what was not: callbacks that the program lacks, and attributes that no checkpoint may set.
         """
-        unknown = sorted(name for name in set(state) - set(self._callbacks) if state[name]["state"])
+        unknown = sorted(name for name in set(state) - {*self._callbacks, _OUTSIDE} if state[name]["state"])
         notes = [f"callback {name} is only in the checkpoint" for name in unknown]
+        notes += [
+            f"`{path}` starts with another value than in the saved run, and stays as the program has it"
+            for path in self._outside.load(state.get(_OUTSIDE, {}).get("state", {}))
+        ]
         for name, callback in self._callbacks.items():
             own = state.get(name)
             if own is None:

@@ -14,7 +14,8 @@ import keras
 import tensorflow as tf
 
 from tfdist_ext import compat
-from tfdist_ext.checkpoint.state.python_objects import is_own, own_methods, used_by
+from tfdist_ext.checkpoint.state import bindings
+from tfdist_ext.checkpoint.state.python_objects import is_own, own_methods
 
 Variable: TypeAlias = tf.Variable | keras.Variable
 _VARIABLES = (tf.Variable, keras.Variable, compat.ShardedVariable)
@@ -65,7 +66,7 @@ def _code_of(path: str, value: object) -> Iterator[tuple[str, object]]:
     if isinstance(value, _VARIABLES):
         return
     methods = [one for one in own_methods(type(value)) if one.__name__ not in _SET_UP]
-    yield from ((f"{path}/{name}", used) for name, used in used_by(methods))
+    yield from ((f"{path}/{name}", used) for name, used in _used_by(methods))
     for name, member in _members(value):
         if isinstance(member, functools.partial):
             yield f"{path}/{name}", [*member.args, member.keywords]
@@ -73,9 +74,14 @@ def _code_of(path: str, value: object) -> Iterator[tuple[str, object]]:
         if isinstance(member, types.FunctionType | tf.types.experimental.PolymorphicFunction):
             function = inspect.unwrap(member)
             if isinstance(function, types.FunctionType) and is_own(function):
-                yield from ((f"{path}/{name}/{key}", used) for key, used in used_by([function]))
+                yield from ((f"{path}/{name}/{key}", used) for key, used in _used_by([function]))
         elif isinstance(member, keras.Loss) and not is_own(type(member)) and name == "loss":
             yield from _code_of(f"{path}/{name}", member)
+
+
+def _used_by(functions: Iterable[types.FunctionType]) -> Iterator[tuple[str, object]]:
+    for function in bindings.with_callees(functions):
+        yield from ((f"{function.__name__}/{one.name}", one.value) for one in bindings.of_function(function))
 
 
 def _held(model: keras.Model | None, objects: Mapping[str, object]) -> Iterator[tuple[str, object]]:

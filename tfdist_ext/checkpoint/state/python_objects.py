@@ -166,7 +166,12 @@ def _members(value: Any) -> list[tuple[object, object]]:
 
 def is_own(definition: type | types.FunctionType) -> bool:
     """Returns whether a class or a function does not come from a library."""
-    return str(definition.__module__).partition(".")[0] not in _LIBRARIES
+    return not is_library(str(definition.__module__))
+
+
+def is_library(module: str) -> bool:
+    """Returns whether a module belongs to Python, or to one of the libraries that this package builds on."""
+    return module.partition(".")[0] in _LIBRARIES
 
 
 def own_methods(kind: type) -> list[types.FunctionType]:
@@ -183,7 +188,7 @@ def used_by(functions: Iterable[types.FunctionType]) -> Iterator[tuple[str, obje
     for function in pending:
         if function not in seen:
             seen.add(function)
-            for name, value in _variables_of(function).items():
+            for name, value in variables_of(function).items():
                 if isinstance(value, types.FunctionType) and value.__module__ == function.__module__:
                     pending.append(value)
                 yield f"{function.__name__}/{name}", value
@@ -196,7 +201,8 @@ def _global_names(code: types.CodeType) -> tuple[str, ...]:
     return (*names, *(name for inner in nested for name in _global_names(inner)))
 
 
-def _variables_of(function: types.FunctionType) -> Mapping[str, object]:
+def variables_of(function: types.FunctionType) -> Mapping[str, object]:
+    """Returns the global and enclosed variables that a function uses."""
     names = _global_names(function.__code__)
     found = {name: function.__globals__[name] for name in names if name in function.__globals__}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):

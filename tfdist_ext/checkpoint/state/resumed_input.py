@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from tfdist_ext import compat
@@ -45,6 +45,7 @@ class ResumedInput:
         first_step: The first step of the epoch.
         batches_of_pass: The length that Keras had counted, unless the input has changed.
         doubts_length: Whether the input can have changed unnoticed.
+        changes: See `InputDescription.changes_since`; of any worker.
     """
 
     state: SavedPosition
@@ -52,6 +53,7 @@ class ResumedInput:
     first_step: int
     batches_of_pass: int | None = None
     doubts_length: bool = False
+    changes: Collection[str] = ()
 
 
 def adapted(
@@ -115,7 +117,20 @@ def adapted(
             doubts_length=saved is None or current.is_opaque,
         )
     state = dataclasses.replace(state, description=current.to_plain())
-    if not within:
+    resumed = _in_changed_input(dataclasses.replace(record, input=state), changes, saved, position, dataset)
+    return dataclasses.replace(resumed, changes=changes)
+
+
+def _in_changed_input(
+    record: SavedState,
+    changes: Mapping[str, str],
+    saved: InputDescription | None,
+    position: InputPosition,
+    dataset: Any,
+) -> ResumedInput:
+    assert record.input is not None
+    state, first_step = record.input, record.batch
+    if not record.within:
         return ResumedInput(state=state, within=False, first_step=0)
     if set(changes) <= {LENGTH, VALUES}:  # Examples keep their places; a final `take` may have another count.
         warning = _CORRECTED if VALUES in changes else state.warning

@@ -30,10 +30,10 @@ from tfdist_ext.checkpoint.state.callback_states import Baselines, CallbackState
 from tfdist_ext.checkpoint.state.epoch_reading import track_from_now
 from tfdist_ext.checkpoint.state.fit_calls import FitCalls
 from tfdist_ext.checkpoint.state.fit_input import FitInput, pipeline_of
-from tfdist_ext.checkpoint.state.held_variables import Variable, held_optimizers, held_variables
 from tfdist_ext.checkpoint.state.input_piece import input_piece
 from tfdist_ext.checkpoint.state.input_position import InputPosition
 from tfdist_ext.checkpoint.state.pass_order import reshuffling_stages
+from tfdist_ext.checkpoint.state.state_variables import StateVariables
 from tfdist_ext.checkpoint.tensors import object_graph
 from tfdist_ext.checkpoint.tensors.snapshot import VariableList
 from tfdist_ext.checkpoint.workers import participants
@@ -109,21 +109,18 @@ class TrainingState:
         self.fit_input: FitInput | None = None
         self.calls = FitCalls()
         self.ends_fit = False
+        self.call: dict[str, Any] | None = None  # See `SavedState.call`.
         self.start: dict[str, Any] | None = None  # See `edits.Edits`.
         self.settings: model_settings.Settings | None = None  # As they were when training started.
         self.stopped_within: dict[str, Any] | None = None
         self.callbacks: CallbackStates | None = None
         self.callback_baselines: Baselines = {}
-        self._trackables: dict[str, Any] = {}
-        self._variable_owners: dict[str, Any] = {}
+        self._held = StateVariables(model, optimizer)
         self._stateful: dict[str, Any] = {}
         for name, value in objects.items():
             self._add(name, value)
-        self.in_code = code_variables.CodeVariables(model)
-        self._variables: VariableList | None = None
+        self.in_code = self._held.in_code
         self._built_for: FitInput | None = None
-        self._found: tuple = ()
-        self._trained_keys: dict[str, list[str]] | None = None
 
     def _add(self, name: str, value: Any) -> None:
         if name in ("model", "optimizer", "metrics", "more", "random", "in_objects", code_variables.CHILD):
@@ -133,10 +130,10 @@ class TrainingState:
         if isinstance(value, Stateful):
             self._stateful[name] = value
         elif isinstance(value, compat.Trackable):
-            self._trackables[name] = value
+            self._held.trackables[name] = value
         elif _owns_variables(value):
             # Keras metrics are not trackable.
-            self._variable_owners[name] = value
+            self._held.owners[name] = value
         else:
             raise TypeError(
                 f"Argument `{name}` must be a trackable object (tf.Variable, tf.Module, Keras layer, "
@@ -180,17 +177,7 @@ class TrainingState:
             ValueError: The model or an optimizer is not built yet.
         """
         self.build()
-        return self._current_variables()
-
-    def _current_variables(self) -> VariableList:
-        others = random_streams.generators() | compat.variables_in_containers(self.model)
-        reachable = held_variables(self.model, self.variable_objects())
-        held = [*others.values(), *reachable.values(), *self.in_code.saved.values()]
-        found = tuple(map(id, [*self._keras_variables(), *held]))
-        if self._variables is None or not self._variables.is_lasting or found != self._found:
-            self._variables, self._found = self._listed(reachable), found
-            self._trained_keys = None
-        return self._variables
+        return self._held.current()
 
     def build(self) -> None:
         """Builds variables that do not exist yet, such as those of metrics, from the types of the dataset's batches.
@@ -199,10 +186,10 @@ class TrainingState:
             ValueError: The model is not built, and its input signature is unknown.
         """
         self._build_model()
-        for optimizer in self._optimizers():
+        for optimizer in self._held.optimizers():
             if not optimizer.built:
                 with self.strategy.scope():
-                    optimizer.build(self._trained_variables())
+                    optimizer.build(self._held.to_train())
 
     def build_as_saved(self, prefix: str, python: dict[str, Any]) -> None:
         """Builds optimizers for the variables that they trained in a checkpoint, given its files and Python state."""
@@ -216,11 +203,11 @@ class TrainingState:
             compat.build_by_training(self.model, batch_spec_of(self.fit_input.position.pipeline))
             self._built_for = None
         self.in_code.choose(saved.in_code)
-        optimizers = self._optimizers_by_path()
+        optimizers = self._held.optimizers_by_path()
         # With `allow_missing`, the model may have changed, and `build` then covers all its trainable variables.
-        flexible = self._optimizers() if self.allow_missing else []
+        flexible = self._held.optimizers() if self.allow_missing else []
         for optimizer, trained in saved_optimizers.to_build(
-            self.model, optimizers, flexible, self._current_variables, prefix, saved
+            self.model, optimizers, flexible, self._held.current, prefix, saved
         ):
             with self.strategy.scope():
                 optimizer.build(trained)
@@ -229,15 +216,17 @@ class TrainingState:
             compat.build_by_training(self.model, batch_spec_of(self.fit_input.position.pipeline))
             self.in_code.choose(saved.in_code)
 
-    def _optimizers_by_path(self) -> dict[str, keras.Optimizer]:
-        return held_optimizers(self.model, self.variable_objects()) | self.in_code.optimizers
-
     def trained_keys(self) -> list[str]:
         """Returns the checkpoint keys of the trainable variables."""
-        owners = [self.model, *self._trackables.values()]
-        trained = [one for owner in owners for one in getattr(owner, "trainable_variables", ())]
-        trained += [one for one in owners if isinstance(one, tf.Variable) and one.trainable]
-        return (self._variables or self.variables()).keys_of(trained)
+        return (self._held.latest or self.variables()).keys_of(self._held.trainable())
+
+    def variable_objects(self) -> dict[str, Any]:
+        """Returns the objects other than the model that hold variables, by name."""
+        return self._held.objects()
+
+    def given_objects(self) -> list[Any]:
+        """Returns all objects other than the model that are saved."""
+        return [*self._held.objects().values(), *self._stateful.values()]
 
     def _build_model(self) -> None:
         model = self.model
@@ -259,62 +248,6 @@ class TrainingState:
                     "(`model.build(input_shape)`), or pass `dataset=` so that it can be built from its batches."
                 ) from error
 
-    def _trained_variables(self) -> list:
-        if self.model is not None:
-            return self.model.trainable_variables
-        found = [
-            variable
-            for trackable in self._trackables.values()
-            for variable in getattr(trackable, "trainable_variables", [])
-        ]
-        if not found:
-            raise ValueError(
-                "The optimizer is not built, and the state has no model whose variables it could be built for. Call "
-                "`optimizer.build(variables)` first."
-            )
-        return found
-
-    def _optimizers(self) -> list:
-        compiled = getattr(self.model, "optimizer", None)
-        given = [compiled, self.optimizer, *self._trackables.values()]
-        return [one for one in given if isinstance(one, keras.optimizers.Optimizer)]
-
-    def _keras_variables(self) -> list:
-        found = []
-        if self.model is not None:
-            found += [*self.model.variables, *self.model.metrics_variables]
-        for optimizer in self._optimizers():
-            found += optimizer.variables
-        for owner in self._variable_owners.values():
-            found += owner.variables
-        return list({id(variable): variable for variable in found}.values())
-
-    def variable_objects(self) -> dict[str, Any]:
-        """Returns the objects other than the model that hold variables, by name."""
-        return {**self._trackables, **self._variable_owners, "optimizer": self.optimizer}
-
-    def _listed(self, reachable: dict[str, Variable]) -> VariableList:
-        children: dict[str, Any] = dict(self._trackables)
-        children |= {name: list(owner.variables) for name, owner in self._variable_owners.items()}
-        if self.model is not None:
-            children["model"] = self.model
-            children["metrics"] = list(self.model.metrics_variables)
-        if self.optimizer is not None:
-            children["optimizer"] = self.optimizer
-        generators = random_streams.generators()
-        if generators:
-            children["random"] = generators
-        if held := compat.variables_in_containers(self.model):
-            children["in_containers"] = held
-        listed = VariableList(tf.train.Checkpoint(**children))
-        more = [variable for variable in self._keras_variables() if id(variable) not in listed.ids]
-        known = [*compat.tracked_objects(listed.root), *more]
-        ids = set(map(id, known))
-        untracked = {name: variable for name, variable in reachable.items() if id(variable) not in ids}
-        added = {"more": more, "in_objects": untracked, code_variables.CHILD: self.in_code.saved}
-        added = {name: found for name, found in added.items() if found}
-        return VariableList(tf.train.Checkpoint(**children, **added)) if added else listed
-
     # --- Python state ----------------------------------------------------------------------------------------------
     def python_state(self) -> dict[str, Any]:
         """Returns this worker's state other than variables, as plain data."""
@@ -328,6 +261,7 @@ class TrainingState:
             "fit": self.fit,
             "finished_fits": self.calls.to_plain(),
             "ends_fit": self.ends_fit,
+            "call": self.call,
             "start": self.start,
             "settings": self.settings.stored,
             "stopped_within": self.stopped_within,
@@ -340,8 +274,11 @@ class TrainingState:
             "fit_input": None if self.fit_input is None else self.fit_input.state(),
             "random": random_streams.state_of_process() | {"steps": counters.of_model(self.model).state()},
             "callbacks": None if self.callbacks is None else self.callbacks.state(),
+            "uncaptured": {}
+            if self.callbacks is None
+            else {piece.name: piece.reason for piece in self.callbacks.uncaptured},
             "objects": self.objects_state(),
-            "optimizers": self._keys_of_optimizers(),
+            "optimizers": self._held.keys_of_optimizers(self._held.latest or self.variables()),
             "in_code": list(self.in_code.saved),
             "platform": self.platform,
             "books": None if ledger is None else ledger.state_dict(),
@@ -356,17 +293,6 @@ class TrainingState:
         """Describes what a checkpoint cannot restore, such as activations and the loss."""
         dataset = None if self.position is None else self.position.pipeline
         return model_settings.of_model(self.model, self.optimizer, dataset)
-
-    def _keys_of_optimizers(self) -> dict[str, list[str]]:
-        """Returns the checkpoint keys of the variables that each optimizer was built for, by its path."""
-        variables = self._variables or self.variables()
-        if self._trained_keys is None:
-            key_of = {id(value): key for key, value in variables.objects_by_key().items()}
-            self._trained_keys = {
-                path: [key_of.get(id(variable), "") for variable in compat.trained_variables(optimizer)]
-                for path, optimizer in self._optimizers_by_path().items()
-            }
-        return self._trained_keys
 
     def objects_state(self) -> dict[str, Any]:
         """Returns the state of the objects that have a `state_dict`, by name."""
@@ -436,7 +362,7 @@ class TrainingState:
         ]
         pieces += [
             Piece(name=name, captured=True, reason="its variables")
-            for name in sorted([*self._trackables, *self._variable_owners])
+            for name in sorted([*self._held.trackables, *self._held.owners])
         ]
         pieces += self.objects_pieces() + self.lasting_pieces()
         return pieces + ([] if self.callbacks is None else self.callbacks.pieces())

@@ -27,7 +27,7 @@ from absl import logging
 from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.format.layout import ATTACHED
 from tfdist_ext.checkpoint.format.saved_state import SavedFile
-from tfdist_ext.checkpoint.state import file_anchors, python_objects
+from tfdist_ext.checkpoint.state import file_anchors, python_objects, stale_files
 from tfdist_ext.checkpoint.tensors import names
 from tfdist_ext.loop.callbacks import nested
 
@@ -73,6 +73,7 @@ class WrittenFiles:
         self._others = {
             path: _stamp(path) for path in others if path.endswith(_OTHER_FORMATS) and "://" not in path
         }
+        stale_files.release(self._others)
         self._copies = _of_model.setdefault(model, {})
         _install()
         _running[self] = threading.get_ident()
@@ -111,8 +112,8 @@ class WrittenFiles:
 
     def put_back(
         self, saved: Sequence[SavedFile] | None, folder: str, locate: Callable[[str], str], *, warns: bool
-    ) -> None:
-        """Writes the files of a checkpoint that are missing or have changed.
+    ) -> list[str]:
+        """Writes the files of a checkpoint that are missing or have changed, and returns those that stay changed.
 
         Args:
             saved: Its files; None if its release did not keep any.
@@ -126,7 +127,9 @@ class WrittenFiles:
         lost = []
         for file in saved or ():
             path = file_anchors.resolve(self._anchors.get(file.anchor, ()), file.fields, file.path)
-            if (path := path or _restored.get(file.path)) and file.copy is not None:
+            path = path or _restored.get(file.path)
+            stale_files.release([path or file.path])
+            if path and file.copy is not None:
                 _restore(os.path.join(folder, os.path.basename(file.copy)), locate(path))
                 _restored[file.path] = path
             elif _stamp(path := path or file.path) != file.stamp:
@@ -136,15 +139,17 @@ class WrittenFiles:
                 self._others[path] = None
             else:
                 self.note(path)
+        changed = [path for path in lost if _stamp(path) is not None]
         if saved is None:
             kind = keras.callbacks.ModelCheckpoint
             lost = [one.filepath for one in nested(self._callbacks) if isinstance(one, kind)]
         if lost and warns:
             logging.warning(
-                "This checkpoint cannot restore %s, which its `fit` had saved. If a later call has overwritten such a "
-                "file, code that loads it gets another model than in the first run. Give each call its own paths.",
+                "This checkpoint cannot restore %s, which its `fit` had saved. If the script needs such a file, give "
+                "each call its own paths.",
                 names.listing(lost, 3),
             )  # fmt: skip
+        return changed
 
 
 @functools.cache

@@ -9,8 +9,10 @@ import numpy as np
 import tensorflow as tf
 from absl import logging
 
+from tfdist_ext import errors
 from tfdist_ext.checkpoint.format.bundle_index import StoredSlice
 from tfdist_ext.checkpoint.tensors.shards import Shard
+from tfdist_ext.cluster import preflight
 from tfdist_ext.sharding.dynamic import directory
 from tfdist_ext.sharding.dynamic.keys import EMPTY
 from tfdist_ext.sharding.dynamic.maps import ENTRY_WIDTH, KEY, SCORE, Total
@@ -103,6 +105,9 @@ def _restore_map(
     turns, counts = np.full(len(held), size), np.bincount(partitions[order], minlength=count)
     turns[order] = np.arange(len(order)) - (counts.cumsum() - counts).repeat(counts)
     kept = turns < size
+    if keys.rows and not kept.all():
+        is_smaller = members.sizes[keys.member] < sum(one.stop - one.start for one in saved)
+        _report_eviction(keys, int((~kept).sum()), len(kept), is_requested=is_smaller)
     targets = (partitions * size + turns)[kept]
     new = np.zeros((count * size, ENTRY_WIDTH), np.int64)
     new[targets, KEY], new[targets, SCORE] = held[kept], scores[kept]
@@ -117,11 +122,17 @@ def _restore_map(
     new_totals[:, Total.DIGEST] = directory.digests_of(held[kept], turns[kept], partitions[kept], count)
     entries.assign_rows(first_row, tf.constant(new))
     totals.assign_rows(int(offsets[first]), tf.constant(new_totals))
-    if keys.rows and not kept.all():
-        logging.warning(
-            "%d of the %d saved IDs in this shard of `%s` do not fit their new partitions, and were evicted. To keep "
-            "all IDs, use %s of at least 1.2 times the saved IDs.",
-            *((~kept).sum(), len(kept), members.names[keys.member]),
-            "an `input_dim`" if keys.table.rules.is_stacked else "a `capacity`",
-        )
     return _Move(sources[kept], first_row + targets)
+
+
+def _report_eviction(keys: MapKeys, num_evicted: int, num_saved: int, *, is_requested: bool) -> None:
+    """Warns if the user has asked for fewer rows or for the eviction, and raises otherwise."""
+    argument = "an `input_dim`" if keys.table.rules.is_stacked else "a `capacity`"
+    message = (
+        f"{num_evicted} of the {num_saved} saved IDs in this shard of `{keys.table.members.names[keys.member]}` do not "
+        f"fit their new partitions, and lose their rows. To keep all IDs, use {argument} of at least 1.2 times the "
+        "saved IDs."
+    )
+    if not (is_requested or preflight.allows_difference("ids")):
+        raise errors.CheckpointMismatchError(f"{message} {preflight.how_to_continue('ids')}")
+    logging.warning("%s", message)
