@@ -25,7 +25,7 @@ class Stateful(Protocol):
 
 
 class ElasticJob(abc.ABC):
-    """Workers that regroup in place. Their state is replicated, so each restores by itself and only one saves."""
+    """Workers that regroup in place. Their state is replicated, so each restores and saves by itself."""
 
     # Whether this worker has skipped a `fit` without checkpoints, and so has run later code on stale weights.
     has_missed_weights = False
@@ -44,6 +44,11 @@ class ElasticJob(abc.ABC):
     @abc.abstractmethod
     def is_leader(self) -> bool:
         """Whether this worker is the one that saves."""
+
+    @property
+    @abc.abstractmethod
+    def deputy_of(self) -> str | None:
+        """The name of the leader, if this worker is the most senior one on another host."""
 
     @property
     @abc.abstractmethod

@@ -124,14 +124,24 @@ def test_a_removal_that_is_repeated_every_day_applies(tmp_path):
 @pytest.mark.full
 def test_edits_by_id_that_are_too_large_to_repeat_are_reported(tmp_path, warnings, monkeypatch):
     monkeypatch.setattr("tfdist_ext.sharding.dynamic.journal.MAX_BYTES", 1)
-    assert run_day(tmp_path, 0) == run_day(tmp_path, 1, "built", lambda table: table.remove(PROBE))
+    first = run_day(tmp_path, 0)
+    with pytest.raises(tfdist_ext.errors.CheckpointError, match="items/.*the restore discards them"):
+        run_day(tmp_path, 1, "built", lambda table: table.remove(PROBE))
+    monkeypatch.setenv("TFDIST_EXT_MAY_DIFFER", "weights")
+    assert run_day(tmp_path, 1, "built", lambda table: table.remove(PROBE)) == first
     assert len(overwritten(warnings)) == 1
 
 
 @pytest.mark.full
-def test_discarded_weights_are_named(tmp_path, warnings):
+def test_discarded_weights_are_named(tmp_path, warnings, monkeypatch):
     options = {"layer": plain_table, "edit": set_rows}
     first = run_day(tmp_path, 0, **options)
+    for when, seed in [("built", 1), ("before", 1), ("before", 2)]:
+        with pytest.raises(
+            tfdist_ext.errors.CheckpointError, match="items/embeddings`.*restore_or_initialize"
+        ):
+            run_day(tmp_path, 1, when, seed=seed, **options)
+    monkeypatch.setenv("TFDIST_EXT_MAY_DIFFER", "weights")
     cases = [("built", 1), ("built", 2), ("before", 2), ("unrestored", 2), ("train_begin", 1), ("", 1)]
     for day, (when, seed) in enumerate(cases, 1):
         warnings.clear()

@@ -152,7 +152,7 @@ def test_another_seed_does_not_continue_an_unfinished_run(tmp_path):
         return fitted(callbacks, X, Y, batch_size=24)
 
     run(program, tmp_path, 4, uses_manager=True, seed=1)
-    with pytest.raises(errors.CheckpointError, match="random seed 1, and this one has 2"):
+    with pytest.raises(errors.CheckpointError, match="had another random seed"):
         run(program, tmp_path, uses_manager=True, seed=2)
     np.testing.assert_equal(run(program, tmp_path, uses_manager=True, seed=1), run(program, seed=1))
 

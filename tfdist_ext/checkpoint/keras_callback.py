@@ -34,6 +34,7 @@ from tfdist_ext.checkpoint.tensors import object_graph, weight_digests
 from tfdist_ext.checkpoint.workers import restored_steps
 from tfdist_ext.cluster.in_process import runs_in_this_process
 from tfdist_ext.contracts import savable
+from tfdist_ext.data import generated_seed
 from tfdist_ext.loop import epochs
 from tfdist_ext.loop.callbacks import ParticipatingCallback
 from tfdist_ext.loop.interrupts import Interrupts
@@ -120,7 +121,8 @@ class CheckpointedFit(Participant):
         self._manager.exit_if_requested(may_save=may_save)
 
     def restored(self) -> restored_steps.Restored:
-        """Returns what this elastic worker has found in its directory for the call."""
+        """Returns what this elastic worker has found in its directory for the call, and signs that directory."""
+        self._manager.leadership.sign()
         path, is_new = self._manager.directory.path, self.state.fit == 1 and self._start.plan.saved is None
         has_trace = is_new and not self._start.is_complete and restored_steps.has_trace(path)
         return restored_steps.Restored(
@@ -170,6 +172,7 @@ class CheckpointedFit(Participant):
             resumes_in_process=self._resumes,
             requires_settings=self.requires_settings(),
             is_matched=self.is_matched,
+            seed=self.seed(),
         )
         self._start = manager.resumer.begin_fit(fit)
         with self._start.around_callbacks():
@@ -204,6 +207,10 @@ class CheckpointedFit(Participant):
     def settings(self) -> Settings:
         """Returns the settings with which the call starts."""
         return self.state.current_settings()
+
+    def seed(self) -> int | None:
+        """See `Fit`."""
+        return None if generated_seed.is_in_force() else compat.global_seed()
 
     def requires_settings(self) -> bool:
         """See `Fit`."""

@@ -124,9 +124,7 @@ class TrainingCheckpointManager:
         self._decision = SaveDecision(self.save_policy, self._pace, self.participants)
         self._joined: Any = None  # `joining.Joined`, once all workers have come.
         self._num_attempts = 0
-        self.leadership = Leadership(
-            savable(state.strategy).elastic_job, self.directory.path, self._writer, id(self)
-        )
+        self.leadership = Leadership(state.strategy, self.directory.path, self._writer, id(self))
         self._has_written = False
         note_restore = functools.partial(_note_restore, self._pace, self._decision)
         # An evaluator never saves, and its tables are not in memory.
@@ -423,7 +421,9 @@ class TrainingCheckpointManager:
         step = self.state.step
         events.emit("checkpoint_begun", step=step)
         waits = waits or not self._asynchronous or problem is not None
-        self._writer.submit(self._job(reduced, specs, pieces, metrics, done).run, gives_way=not waits)
+        if self.leadership.is_writer:  # The keeper of a copy may have failed to get its lock.
+            write = self.leadership.guarded(self._job(reduced, specs, pieces, metrics, done).run)
+            self._writer.submit(write, gives_way=not waits)
         if problem is not None:
             with contextlib.suppress(errors.CheckpointError):
                 self._writer.wait()
@@ -439,7 +439,7 @@ class TrainingCheckpointManager:
         if self.participants.index == 0 and self.leadership.is_writer:
             # A store that has never worked is probably misconfigured; a later failure is an outage.
             task, has_saved = self.participants.task_names[0], self.statistics["num_saves"] > 0
-            owner_lock.hold(self.directory.path, task, self, self.leadership.new_lock, may_defer=has_saved)
+            self.leadership.lock(task, self, may_defer=has_saved)
 
     def _part(self, *, blocks: bool) -> tuple[save_part.Part, list[Piece], Exception | None]:
         """Returns what this worker brings, the completeness report, and what is wrong with either."""
@@ -467,9 +467,6 @@ class TrainingCheckpointManager:
         attempt = f"{self._joined.token}{self._num_attempts:04x}"
         self.statistics["num_bytes"] = reduced.part.num_bytes
         name = layout.folder_name(layout.COMMITTED, self.state.step, attempt)
-        is_first_of_leader = is_first and self.leadership.is_elastic
-        if is_first_of_leader and restored_steps.has_own_disks(self.state.strategy, self.directory.path):
-            self.second_copy.warn("elastic workers keep no copy")
         return save_job.SaveJob(
             part=reduced.part,
             manifest=save_job.new_manifest(self.state, specs, pieces, metrics, attempt, reduced.bases),

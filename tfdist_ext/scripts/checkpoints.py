@@ -109,6 +109,7 @@ class _Script:
         self._folders: dict[str, dict[int, model_choice.Folder]] = {}
         self._taken: list[int] = []
         self._num_outer_frames = num_outer_frames
+        self._first_seed = compat.global_seed()
         # Setting TensorFlow's seed replaces this object.
         self._seeds = compat.operation_seeds()
 
@@ -160,7 +161,7 @@ class _Script:
             self._taken.append(choice.number)
             checkpoints = ModelCheckpoints(
                 model, self._directory, layout.model_folder(choice.number, task), self._policy, self.warnings,
-                None if choice.kind == "unverified" else identity, self._incremental,
+                None if choice.kind == "unverified" else identity, self._incremental, self._first_seed,
             )  # fmt: skip
             if self.second_copy is not None and not is_alone:
                 checkpoints.manager.second_copy = self.second_copy

@@ -81,6 +81,7 @@ class ModelCheckpoints:
         warnings: The warnings of the script.
         identity: What to record in the subdirectory; None if its checkpoints may be another model's.
         incremental: See `TrainingCheckpointManager`.
+        seed: The global seed with which the script has started.
 
     Attributes:
         manager: The manager of the subdirectory.
@@ -96,8 +97,9 @@ class ModelCheckpoints:
         warnings: Warnings,
         identity: Identity | None,
         incremental: bool,
+        seed: int | None,
     ) -> None:
-        self.directory, self.warnings, self.identity = directory, warnings, identity
+        self.directory, self.warnings, self.identity, self.seed = directory, warnings, identity, seed
         self.varying: set[str] = set()
         self.keep, self.first_weights = _Keep(), _FirstWeights()
         state, self.interval = _State(model, warnings, self.first_weights), DefaultInterval()
@@ -231,6 +233,9 @@ class _CheckpointedFit(CheckpointedFit):
             for one in (found.model, found.other)
         ]
         return Settings(kept[0], kept[1] | {PLATFORM: model_identity.platform(self._model)})
+
+    def seed(self) -> int | None:
+        return self._owner.seed
 
     def requires_settings(self) -> bool:
         # Settings may be computed from weights that are missing.

@@ -10,7 +10,8 @@ import tensorflow as tf
 from tfdist_ext import errors
 from tfdist_ext.checkpoint.policies.default_interval import DefaultInterval
 from tfdist_ext.checkpoint.policies.save_policies import SaveProgress
-from tfdist_ext.checkpoint.workers import restored_steps
+from tfdist_ext.checkpoint.workers import leadership, restored_steps
+from tfdist_ext.checkpoint.workers.background import BackgroundWriter
 from tfdist_ext.checkpoint.workers.restored_steps import Restored
 from tfdist_ext.launch.supervision.restarts import FailedAttempt, GroupRestarts, RestartRules
 
@@ -69,7 +70,7 @@ def test_workers_without_the_newest_checkpoint_are_behind():
 
 
 def test_elastic_workers_neither_start_over_nor_mix_runs():
-    with pytest.raises(errors.CheckpointCorruptError, match=r"disk of b shows.*host of the last leader"):
+    with pytest.raises(errors.CheckpointCorruptError, match=r"disk of b shows.*a host that has them"):
         restored_steps.behind({"a": restored(0), "b": restored(0, has_trace=True)})
     with pytest.raises(errors.CheckpointMismatchError, match="b has another random seed"):
         restored_steps.behind({"a": restored(20), "b": restored(0, seed=2)})
@@ -82,3 +83,27 @@ def test_only_several_hosts_have_their_own_disks(monkeypatch, second):
     strategy = types.SimpleNamespace(cluster_resolver=types.SimpleNamespace(cluster_spec=lambda: cluster))
     assert restored_steps.has_own_disks(strategy, "run") == (second == "b:1")
     assert not restored_steps.has_own_disks(strategy, "s3://bucket/run")
+
+
+def test_a_deputy_keeps_a_copy_only_on_its_own_disk_and_outlasts_its_failure(tmp_path, monkeypatch, caplog):
+    def worker(index, disk):
+        job = types.SimpleNamespace(
+            task_name=f"worker:{index}", seed=7, is_leader=not index, deputy_of="worker:0" if index else None
+        )
+        one = leadership.Leadership(job, str(tmp_path / disk), BackgroundWriter(tmp_path / disk), index)
+        one.sign()
+        return one
+
+    def fail():
+        raise errors.CheckpointError("the disk is full")
+
+    monkeypatch.setattr(leadership, "savable", lambda job: types.SimpleNamespace(elastic_job=job))
+    for name in ("has_own_disks", "may_have_own_disks"):
+        monkeypatch.setattr(restored_steps, name, lambda *_: True)
+    restored_steps.sign(str(tmp_path / "b"), "worker:0", 6)  # An earlier job.
+    leader, sharing, deputy = worker(0, "a"), worker(1, "a"), worker(1, "b")
+    assert [one.update() for one in (leader, sharing, deputy)] == [True, False, True]
+    deputy.guarded(fail)()
+    assert not deputy.update() and "the disk is full" in caplog.text
+    with pytest.raises(errors.CheckpointError):
+        leader.guarded(fail)()

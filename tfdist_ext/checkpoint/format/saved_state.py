@@ -96,7 +96,7 @@ class SavedState:
         stopped_within: The `batch`, `metrics` and `log_files` at a stop within an epoch.
         within: Whether training continues within the pass over the input.
         batches_of_pass: The length of a pass that Keras had counted.
-        call: The `epochs` argument and the global `seed` of the latest call, in the process that saved.
+        call: The `epochs` argument and the `Fit.seed` of the latest call, in the process that saved.
         start: Fingerprints of the `seed`, `weights` and `ids` with which the call started.
         settings: The settings with which it started.
         paths: The names of the variables, by key.

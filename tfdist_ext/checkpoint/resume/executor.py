@@ -31,7 +31,6 @@ from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import names, object_graph
 from tfdist_ext.cluster.evaluator import evaluator_name
 from tfdist_ext.contracts import savable
-from tfdist_ext.data import generated_seed
 
 
 class Resumer:
@@ -195,15 +194,14 @@ class Resumer:
                 state.settings = repeated.settings
         if restored and (resumption or (process.has_restored and not plan.is_skipped)):
             pending.keep()
-        seed = None if generated_seed.is_in_force() else compat.global_seed()
-        state.call = {"epochs": call.epochs, "seed": seed}
+        state.call = {"epochs": call.epochs, "seed": fit.seed}
         state.callbacks = fit.create_states()
         if repeated:
             state.callbacks.resume(repeated.callbacks)
         start = FitStart(state, self._reader, fit, plan, restored, pending)
-        if plan.saved and call.number == 1 and not (fit.is_matched or process.has_restored or repeated):
+        if plan.saved and call.number == 1 and not (process.has_restored or repeated):
             is_chief = self._participants.index == 0
-            start.require_exact("seed", inexact.other_seed(plan.saved, seed) if is_chief else "")
+            start.require_exact("seed", inexact.other_seed(plan.saved, fit.seed) if is_chief else "")
         return start
 
     def _number(self, fit: Fit) -> Call:

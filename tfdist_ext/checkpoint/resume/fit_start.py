@@ -52,6 +52,7 @@ class Fit(NamedTuple):
         resumes_in_process: Whether it is resumed if it repeats a call that raised.
         requires_settings: Whether a later call is refused if its model differs from that of its checkpoint.
         is_matched: Whether the directory was chosen for the model, so that the first call is known to be its own.
+        seed: The random seed that every attempt of this run has, or None.
     """
 
     params: dict[str, Any]
@@ -64,6 +65,7 @@ class Fit(NamedTuple):
     resumes_in_process: bool
     requires_settings: bool
     is_matched: bool
+    seed: int | None
 
 
 class FitStart:

@@ -45,8 +45,8 @@ def other_seed(saved: SavedState, seed: int | None) -> str:
     if saved.record_of(1) or None in (seed, earlier) or seed == earlier:
         return ""
     return (
-        f"The unfinished run that saved step {saved.step} has the random seed {earlier}, and this one has {seed}. "
-        "Give each run its own directory, or set the same seed to resume."
+        f"The unfinished run that saved step {saved.step} had another random seed than this one. Give each run "
+        "its own directory. To resume, set the same seed, or under `tfdist-ext train` put its `seed.json` back."
     )
 
 

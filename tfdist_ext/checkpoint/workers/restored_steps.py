@@ -1,6 +1,7 @@
 """Finds the elastic workers that have not restored the newest checkpoint, because each has its own disk.
 
 DIR/.saved-by-leader    on a worker that does not write: shows that the run has checkpoints on another host
+DIR/.worker-TASK        holds the number of the job in which a worker has last used this directory
 """
 
 from __future__ import annotations
@@ -38,9 +39,33 @@ class Restored(NamedTuple):
 
 def has_own_disks(strategy: tf.distribute.Strategy, directory: str) -> bool:
     """Returns whether the workers are on several hosts, and the directory is on a disk of this one."""
+    return may_have_own_disks(strategy, directory) and operating_system.is_on_local_disk(directory)
+
+
+def may_have_own_disks(strategy: tf.distribute.Strategy, directory: str) -> bool:
+    """Returns whether the workers are on several hosts, and the directory is a path."""
     cluster = strategy.cluster_resolver.cluster_spec()
     addresses = (address for job in cluster.jobs for address in cluster.job_tasks(job) if address)
-    return "://" not in directory and operating_system.is_on_local_disk(directory) and spans_hosts(addresses)
+    return "://" not in directory and spans_hosts(addresses)
+
+
+def sign(directory: str, task: str, job: int | None) -> None:
+    """Notes that a worker uses a directory."""
+    with contextlib.suppress(OSError):
+        pathlib.Path(directory).mkdir(parents=True, exist_ok=True)
+        _signature(directory, task).write_text(str(job))
+
+
+def is_signed(directory: str, task: str, job: int | None) -> bool:
+    """Returns whether another worker of this job has called `sign` on the same directory."""
+    try:
+        return _signature(directory, task).read_bytes() == str(job).encode()
+    except OSError:
+        return False
+
+
+def _signature(directory: str, task: str) -> pathlib.Path:
+    return pathlib.Path(directory, f".worker-{task.replace(':', '-')}")
 
 
 def leave_trace(directory: str) -> None:
@@ -67,7 +92,7 @@ def behind(workers: Mapping[str, Restored]) -> list[str]:
     if traces and not (newest.is_complete or newest.step):
         raise errors.CheckpointCorruptError(
             f"An earlier run has saved to {newest.directory}, as the disk of {traces[0]} shows, but none of "
-            f"{', '.join(workers)} has its checkpoints. Add the host of the last leader. To start a new run, choose "
+            f"{', '.join(workers)} has its checkpoints. Add a host that has them. To start a new run, choose "
             "another directory, or delete this one on all hosts.",
             path=newest.directory,
         )

@@ -112,6 +112,18 @@ class Job(ElasticJob):
         return self.session.is_leader
 
     @property
+    def deputy_of(self) -> str | None:
+        """See `ElasticJob`."""
+        group, generation = self.session.group, self.session.generation
+        if generation is None or self.is_skipping:
+            return None
+        leader, *others = (process.worker for process in generation.processes)
+        deputy = next(
+            (one for one in others if group.hosts.of_rank[one] != group.hosts.of_rank[leader]), None
+        )
+        return group.task_names[leader] if deputy == group.rank else None
+
+    @property
     def is_skipping(self) -> bool:
         """See `ElasticJob`."""
         return self.session.count is None
