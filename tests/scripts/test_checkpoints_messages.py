@@ -86,9 +86,8 @@ def test_state_outside_a_callback_is_named(tmp_path, warned):
         return short(callbacks, more=[collecting, Sharing(), Outside()])
 
     run(program, tmp_path)
-    assert len(warned("`LambdaCallback`")) == len(warned("it uses `losses`, which")) == 1
-    assert len(warned("it uses `model.best`, `random`, `shuffled`, `weight`, which")) == 1
-    assert len(warned()) == 2
+    # The rest is saved. `model.best` did not exist when training began.
+    assert len(warned("it uses `shuffled`, `model.best`, which")) == len(warned()) == 1
 
 
 @pytest.mark.full

@@ -30,6 +30,7 @@ from tfdist_ext.checkpoint.state.fit_calls import EARLIER_FITS
 from tfdist_ext.checkpoint.state.model_settings import Settings
 from tfdist_ext.checkpoint.state.training_state import TrainingState
 from tfdist_ext.checkpoint.tensors import names
+from tfdist_ext.checkpoint.workers.restored_steps import has_own_disks
 from tfdist_ext.scripts import model_identity, trial_reports
 from tfdist_ext.scripts.callback_objects import CallbackObjects
 from tfdist_ext.scripts.model_choice import Identity
@@ -217,13 +218,9 @@ class _CheckpointedFit(CheckpointedFit):
             folder = error.path if isinstance(error, ChangedCallError) else ""
             raise changed_script(self._owner.directory, self._model, found, folder) from None
         owner, manager = self._owner, self._manager
-        # The directory is locked by now.
-        if (
-            owner.identity
-            and self.state.fit == 1
-            and manager.participants.index == 0
-            and manager.leadership.is_writer
-        ):
+        # The directory is locked by now. An elastic worker with its own disk can become a writer later.
+        may_write = manager.leadership.is_writer or has_own_disks(self.state.strategy, manager.directory.path)
+        if owner.identity and self.state.fit == 1 and manager.participants.index == 0 and may_write:
             model_identity.write(manager.directory.path, owner.identity)
 
     def settings(self) -> Settings:

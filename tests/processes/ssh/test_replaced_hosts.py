@@ -142,8 +142,8 @@ def test_the_chief_of_parameter_servers_is_replaced(more):
 
 def test_the_disk_of_an_elastic_leader_is_replaced():
     flags = ["--elastic", "3:3", "--seed", "3"]
-    runs = run_with_replacements(flags, [(HOSTS, "11", "one"), (HOSTS, "39", "two")])
-    firsts = first_steps(runs)
-    assert all(first >= least for first, least in zip(firsts, [1, 9, 37], strict=True)), firsts
+    runs = run_with_replacements(flags, [(HOSTS, "11", "one")])
+    # The new host gets the state from the second copy, and the best model of the first epoch with it.
+    assert first_steps(runs)[1] >= 9 and "restarting" not in runs[1].text, runs[1].text
     (whole,) = run_with_replacements(flags, [])
     np.testing.assert_allclose(result_of(runs[-1]), result_of(whole), rtol=0, atol=1e-9)

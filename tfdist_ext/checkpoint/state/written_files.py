@@ -110,6 +110,15 @@ class WrittenFiles:
         contents = {copy.name: copy.content for copy in self._copies.values() if copy}
         return [dataclasses.asdict(record) for record in reversed(records)], contents
 
+    def lacking(self, saved: Sequence[SavedFile]) -> list[str]:
+        """Returns the names of the copies that `put_back` needs, because this host has other contents or none."""
+        places = ((self._place_of(file), file.copy) for file in saved)
+        return [name for path, name in places if path and name and not _has_content(path, name)]
+
+    def _place_of(self, file: SavedFile) -> str | None:
+        path = file_anchors.resolve(self._anchors.get(file.anchor, ()), file.fields, file.path)
+        return path or _restored.get(file.path)
+
     def put_back(
         self, saved: Sequence[SavedFile] | None, folder: str, locate: Callable[[str], str], *, warns: bool
     ) -> list[str]:
@@ -126,8 +135,7 @@ class WrittenFiles:
         """
         lost = []
         for file in saved or ():
-            path = file_anchors.resolve(self._anchors.get(file.anchor, ()), file.fields, file.path)
-            path = path or _restored.get(file.path)
+            path = self._place_of(file)
             stale_files.release([path or file.path])
             if path and file.copy is not None:
                 _restore(os.path.join(folder, os.path.basename(file.copy)), locate(path))
@@ -230,11 +238,17 @@ def _touch(path: str) -> None:
         os.utime(path, ns=(time.time_ns(),) * 2)
 
 
+def _has_content(path: str, name: str) -> bool:
+    try:
+        return _digest(path) == name
+    except (OSError, tf.errors.OpError):
+        return False
+
+
 def _restore(source: str, path: str) -> None:
     name, parent = os.path.basename(source), os.path.dirname(path)
-    with contextlib.suppress(OSError, tf.errors.OpError):
-        if _digest(path) == name:
-            return _touch(path)
+    if _has_content(path, name):
+        return _touch(path)
     draft = f"{parent}/.staged-{secrets.token_hex(8)}"
     try:
         tf.io.gfile.makedirs(parent)

@@ -82,6 +82,8 @@ class Membership(Participant):
                 self._loop.result = self._end(self._loop.result)
             job.is_between_loops = True
         finally:
+            if self._states is not None:
+                self._states.files.close()
             if len(job.journal) == number:
                 job.journal.append(None)
             job.on_skipping = job.session.waiting.interrupt = lambda: None
@@ -102,6 +104,7 @@ class Membership(Participant):
             self._checkpoints = self._loop.find(CheckpointedFit)
             own = [one for one in given if isinstance(one, CheckpointCallback)]
             self._states = CallbackStates(given, own, job.callback_baselines)
+            self._states.files.watch(self._model)
         job.session.waiting.interrupt = self._exit_if_requested
         job.session.describe_step = self._num_updates
         needed = len(job.journal) + (self._loop.kind != "fit")
@@ -195,6 +198,7 @@ class Membership(Participant):
             checkpointed=self._checkpoints.state if self._checkpoints else None,
             before_loading=self._resume_callbacks,
             has_missed_weights=self._job.has_missed_weights,
+            sends_files=self._job.session.group.hosts.count > 1,
         )
         self._is_in_step = True
         try:

@@ -32,6 +32,7 @@ from tfdist_ext.data import file_samples, fingerprints
 from tfdist_ext.keras_seams.draws import counters
 from tfdist_ext.synchronous.consistency import values
 from tfdist_ext.synchronous.consistency.model_state import ModelState
+from tfdist_ext.synchronous.elastic import file_transfer
 from tfdist_ext.synchronous.elastic.dataset import Pass
 from tfdist_ext.synchronous.elastic.step_identity import StepIdentity, mismatch
 
@@ -62,6 +63,7 @@ class StateTransfer:
         checkpointed: The state of the checkpoint callback, if there is one.
         before_loading: Brings a new member's callbacks to the step.
         has_missed_weights: See `ElasticJob`.
+        sends_files: Whether new members get the model files of the callbacks. The same on all workers.
     """
 
     model: keras.Model
@@ -72,6 +74,7 @@ class StateTransfer:
     checkpointed: TrainingState | None
     before_loading: Callable[[], None]
     has_missed_weights: bool
+    sends_files: bool
 
     def check(self) -> None:
         """See `Transfer`."""
@@ -100,6 +103,8 @@ class StateTransfer:
         group.all_gather_bytes(plain_data.dumps(python, "training state"), name="elastic/state")
         for variable in variables.values():
             values.broadcast(variable, group)
+        if self.sends_files:
+            file_transfer.send(self.callbacks, group)
 
     def receive(self, group: ProcessGroup) -> None:
         """See `Transfer`.
@@ -140,6 +145,8 @@ class StateTransfer:
             if python["settings"].get(key, item.summary) != item.summary:
                 raise mismatch(group, "model_settings", f"another value for {item.label}", _SAME_MODEL)
         self.step().require_equal(python["step"], group, self.has_missed_weights)
+        if self.sends_files:
+            file_transfer.receive(self.callbacks, group)
         for note in self.callbacks.load(python["callbacks"]):
             logging.info("Joined with the state of %s, but %s.", group.task_names[0], note)
         unsent = self._unsent_attributes() if python["unsent"] else {}
