@@ -1,6 +1,6 @@
-"""Measures the cost of a killed task, of the start of a job, and of many calls of `fit`.
+"""Measures the cost of a killed task, of being ready for one, of a start, and of many calls of `fit`.
 
-    python -m benchmarks.recovery --torch-python PYTHON [--parts failures start fits] [--json PATH]
+    python -m benchmarks.recovery --torch-python PYTHON [--parts failures healthy start fits] [--json PATH]
 
 `failures` runs three workers that save every 100 steps, and kills one task after step 170. The pause lasts until the
 next step, and the loss until the job has passed the step of the kill.
@@ -110,18 +110,33 @@ def _printed(command: Sequence[str], label: str) -> list[float]:
     return list(map(float, re.findall(rf"(?m)^{label} (\S+)", done.stdout)))
 
 
-def _start(_: str | None) -> Iterator[Row]:
-    # Two plain processes run at once, as two workers do, because CPU time depends on the load of the host.
-    with concurrent.futures.ThreadPoolExecutor() as pool:
-        runs = list(pool.map(_printed, [[sys.executable, _KERAS, "resnet50"]] * 2, ["CPU"] * 2))
-    plain = statistics.mean(run[0] for run in runs)
-    (own,) = _printed([*_TRAIN, "--workers", "2", _KERAS, "resnet50"], "CPU")
+def _healthy(_: str | None) -> Iterator[Row]:
+    def epoch_seconds(flags: str) -> float:
+        times = _printed([*_TRAIN, "--workers", "2", *flags.split(), _KERAS, "epochs"], "BEGIN")
+        return (times[-1] - times[1]) / (len(times) - 2)  # The first epoch traces.
+
+    pairs = [(epoch_seconds(""), epoch_seconds("--checkpoints run --max-restarts 3")) for _ in range(3)]
+    ratios = sorted(ready / plain for plain, ready in pairs)
     yield {
-        "case": "first step of ResNet50",
-        "keras_seconds": plain,
-        "worker_seconds": own,
-        "ratio": own / plain,
+        "case": "epoch with --checkpoints and --max-restarts, over one without",
+        "plain_seconds": statistics.median(plain for plain, _ in pairs),
+        **dict(zip(("least_ratio", "ratio", "greatest_ratio"), ratios, strict=True)),
     }
+
+
+def _start(_: str | None) -> Iterator[Row]:
+    for model in ("resnet50", "transformer", "inputs"):
+        # Two plain processes run at once, as two workers do, because CPU time depends on the load of the host.
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            runs = list(pool.map(_printed, [[sys.executable, _KERAS, model]] * 2, ["CPU"] * 2))
+        plain = statistics.mean(run[0] for run in runs)
+        (own,) = _printed([*_TRAIN, "--workers", "2", _KERAS, model], "CPU")
+        yield {
+            "case": f"first step of {model}",
+            "keras_seconds": plain,
+            "worker_seconds": own,
+            "ratio": own / plain,
+        }
 
 
 def _fits(_: str | None) -> Iterator[Row]:
@@ -137,6 +152,7 @@ def _fits(_: str | None) -> Iterator[Row]:
 
 _PARTS: dict[str, Callable[[str | None], Iterator[Row]]] = {
     "failures": _failures,
+    "healthy": _healthy,
     "start": _start,
     "fits": _fits,
 }

@@ -1,9 +1,10 @@
-"""The unedited Keras scripts of the benchmark: `keras_script.py residual|tables|resnet50|fits`."""
+"""The unedited Keras scripts of the benchmark: `keras_script.py CASE`."""
 
 from __future__ import annotations
 
 import sys
 import time
+from typing import Any
 
 import keras
 import numpy as np
@@ -34,14 +35,63 @@ def _residual(has_table: bool) -> None:
     )
 
 
+class _Block(keras.layers.Layer):
+    """A custom layer, so that the step is analyzed and checked."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        layers = keras.layers
+        self.attention, self.dropout = layers.MultiHeadAttention(4, WIDTH // 4), layers.Dropout(0.1)
+        self.dense = keras.Sequential([layers.Dense(4 * WIDTH, "gelu"), layers.Dense(WIDTH)])
+        self.norms = [layers.LayerNormalization() for _ in range(2)]
+
+    def call(self, x: Any) -> Any:
+        x = self.norms[0](x + self.dropout(self.attention(x, x)))
+        return self.norms[1](x + self.dense(x))
+
+
 def _resnet50() -> None:
-    """Prints the CPU time of this process until the end of the first step."""
     model = keras.applications.ResNet50(weights=None, input_shape=(32, 32, 3), classes=10)
-    model.compile(keras.optimizers.SGD(momentum=0.9), "sparse_categorical_crossentropy")
+    _first_step(model, keras.optimizers.SGD(momentum=0.9), np.random.random((8, 32, 32, 3)))
+
+
+def _transformer() -> None:
+    layers = keras.layers
+    body = [layers.Embedding(1000, WIDTH), *(_Block() for _ in range(4)), layers.GlobalAveragePooling1D()]
+    model = keras.Sequential([keras.Input((32,), dtype="int64"), *body, layers.Dense(10, "softmax")])
+    _first_step(model, keras.optimizers.Adam(), np.random.randint(1000, size=(8, 32)))
+
+
+def _many_inputs() -> None:
+    inputs = {f"feature_{number}": keras.Input((), dtype="int64") for number in range(100)}
+    rows = keras.layers.Concatenate()([keras.layers.Embedding(1000, 8)(one) for one in inputs.values()])
+    model = keras.Model(inputs, keras.layers.Dense(10, "softmax")(rows))
+    _first_step(model, keras.optimizers.Adam(), {name: np.random.randint(1000, size=8) for name in inputs})
+
+
+def _first_step(model: keras.Model, optimizer: keras.Optimizer, x: Any) -> None:
+    """Prints the CPU time of this process until the end of the first step."""
+    model.compile(optimizer, "sparse_categorical_crossentropy")
     report = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda *_, **__: print("CPU", time.process_time())
     )
-    model.fit(np.random.random((8, 32, 32, 3)), np.arange(8), 8, verbose=0, callbacks=[report])
+    model.fit(x, np.arange(8), 8, verbose=0, callbacks=[report])
+
+
+def _epochs() -> None:
+    """Prints when each epoch of a small model begins. It has a callback that keeps state."""
+    x, losses = np.random.random((BATCH_SIZE * 500, WIDTH)), []
+    model = keras.Sequential([keras.Input((WIDTH,)), *(keras.layers.Dense(WIDTH, "relu") for _ in range(4))])
+    model.compile("adam", "mse")
+
+    class Clock(keras.callbacks.Callback):
+        def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+            losses.append(logs["loss"])
+
+        def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+            print("BEGIN", time.perf_counter())
+
+    model.fit(x, x, BATCH_SIZE, epochs=8, verbose=0, callbacks=[Clock()])
 
 
 def _fits() -> None:
@@ -60,5 +110,8 @@ if __name__ == "__main__":
         "residual": lambda: _residual(False),
         "tables": lambda: _residual(True),
         "resnet50": _resnet50,
+        "transformer": _transformer,
+        "inputs": _many_inputs,
+        "epochs": _epochs,
         "fits": _fits,
     }[sys.argv[1]]()
