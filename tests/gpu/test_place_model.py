@@ -13,6 +13,7 @@ from tests.gpu.emulator import traffic
 from tests.gpu.placed_models import BATCH_SIZE, NUM_ROWS, WIDTH
 from tests.single_host.conftest import float64  # noqa: F401
 from tests.tiers import short
+from tests.unit.checkpoint.jobs import Seen
 from tfdist_ext import placement
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
 
@@ -46,11 +47,9 @@ def train(kind, optimizer, folder, memory_bytes=None):
         )
     state = TrainingState(model, tf.data.Dataset.from_tensor_slices((x, y)).batch(BATCH_SIZE))
     manager = TrainingCheckpointManager(state, folder, save=EverySteps(4), asynchronous=False)
-    step, steps = Kill(1), []
+    step, steps = Kill(1), Seen()
     callbacks = [manager.keras_callback(), step] if memory_bytes else []
-    callbacks.append(
-        keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: steps.append(batch))
-    )
+    callbacks.append(steps)
     model.fit(state.dataset, epochs=2, shuffle=False, verbose=0, callbacks=callbacks)
     model.save_weights(f"{folder}.weights.h5")
     model.load_weights(f"{folder}.weights.h5")
@@ -65,7 +64,7 @@ def train(kind, optimizer, folder, memory_bytes=None):
         assert held == row.variable_bytes + row.slot_bytes, row
     return {
         "values": values,
-        "steps": len(steps),
+        "steps": len(steps.batches),
         "state": {row.device: row.variable_bytes + row.slot_bytes for row in report.devices},
         "peaks": memory("peak"),
         "planned": report.cut_bytes,

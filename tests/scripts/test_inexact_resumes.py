@@ -22,6 +22,10 @@ class Tally:
     def __init__(self):
         self.count, self.recent = 0, collections.deque(maxlen=2)
 
+    def rate(self, epoch, rate):
+        self.count += 1
+        return rate / self.count
+
 
 def outside(callbacks):
     """The learning rate depends on each kind of state that a callback can keep outside itself."""
@@ -47,6 +51,7 @@ def outside(callbacks):
         model.optimizer.learning_rate.assign(scale * weights[1] / total)
 
     more = [keras.callbacks.LambdaCallback(on_epoch_begin=begin, on_train_batch_end=step)]
+    more.append(keras.callbacks.LearningRateScheduler(Tally().rate))
     result = fitted(callbacks, X, Y, model=model, epochs=2, batch_size=16, more=more)
     return [result, dict(logged), average.get_weights()]
 

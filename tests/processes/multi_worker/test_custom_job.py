@@ -67,6 +67,12 @@ class CrashError(Exception):
     pass
 
 
+class Steps:
+    """Counts the steps of this process. Attributes of a class are not saved."""
+
+    num_run = 0
+
+
 def train(folder, is_distributed=True, crashes=False):
     keras.backend.clear_session()
     keras.config.set_floatx("float64")
@@ -79,12 +85,12 @@ def train(folder, is_distributed=True, crashes=False):
         optimizer.build(model.trainable_variables)
 
     def count(batch, logs):
-        steps.append(batch)
-        if crashes and len(steps) == 10:
+        Steps.num_run += 1
+        if crashes and Steps.num_run == 10:
             raise CrashError
 
     with strategy.scope():
-        model, steps = Contrastive(), []
+        model, Steps.num_run = Contrastive(), 0
         compile_with(keras.optimizers.Adam(0.01))
     state = TrainingState(model, sentences())
     callbacks = [keras.callbacks.LambdaCallback(on_train_batch_end=count)]
@@ -103,7 +109,7 @@ def train(folder, is_distributed=True, crashes=False):
         model.fit(sentences(), verbose=0, shuffle=False)
     manager.wait()
     slow = [text for text in messages if "not data-parallel" in text or "preprocesses all" in text]
-    return {"weights": model.get_weights(), "num_steps": len(steps), "slow": slow}
+    return {"weights": model.get_weights(), "num_steps": Steps.num_run, "slow": slow}
 
 
 def test_a_job_equals_one_device_over_its_lifetime(worker_pool, tmp_path):

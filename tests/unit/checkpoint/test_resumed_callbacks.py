@@ -106,7 +106,7 @@ class Draws(keras.callbacks.Callback):
 
 
 def results(directory, kind, ours_first, cut=None, epochs=2):
-    """Fits; returns rates at the ends of steps and the last weights."""
+    """Fits; returns the rates at the ends of all steps, the last weights, and the steps of this run."""
     keras.utils.set_random_seed(1)
     checkpoints = jobs.manager(directory, linear(), save=EverySteps(1))
     rates = []
@@ -114,12 +114,13 @@ def results(directory, kind, ours_first, cut=None, epochs=2):
         on_train_batch_end=lambda batch, logs: rates.append(rate_of(checkpoints.state.model))
     )
     ours, cuts = checkpoints.keras_callback(), [jobs.Interrupt(steps=cut)] if cut else []
+    cuts.insert(0, seen := jobs.Seen())
     callbacks = [ours, kind(), note, *cuts] if ours_first else [kind(), note, *cuts, ours]
     try:
         checkpoints.state.model.fit(checkpoints.state.dataset, epochs=epochs, callbacks=callbacks, verbose=0)
     except KeyboardInterrupt:
         checkpoints.wait()
-    return rates, checkpoints.state.model.get_weights()
+    return rates, checkpoints.state.model.get_weights(), len(seen.batches)
 
 
 @pytest.mark.full
@@ -127,21 +128,21 @@ def results(directory, kind, ours_first, cut=None, epochs=2):
 def test_a_warm_up_goes_on_from_the_rate_of_the_first_begin(tmp_path, ours_first):
     # One epoch of ten steps: 1.0 * 10 / 35. Cut in its sixth.
     results(tmp_path, WarmUp, ours_first, cut=6, epochs=1)
-    rates, _ = results(tmp_path, WarmUp, ours_first, epochs=1)
-    np.testing.assert_array_equal(rates, np.float32([s / 35 for s in range(6, 11)]))
-    assert round(rates[-1], 3) == 0.286
+    rates, _, num_steps = results(tmp_path, WarmUp, ours_first, epochs=1)
+    np.testing.assert_array_equal(rates, np.float32([s / 35 for s in range(1, 11)]))
+    assert round(rates[-1], 3) == 0.286 and num_steps == 5
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("kind", [ScalesTheRate, KnewTheRate, Anchor, FirstBatchesOfAnEpoch, Draws])
 @pytest.mark.parametrize("ours_first", [True, False], ids=["ours first", "ours last"])
 def test_what_begins_change_is_as_without_the_cut(tmp_path, kind, ours_first):
-    whole_rates, whole_weights = results(tmp_path / "whole", kind, ours_first)
+    whole_rates, whole_weights, _ = results(tmp_path / "whole", kind, ours_first)
     results(tmp_path / "cut", kind, ours_first, cut=6)
     # Again in mid-epoch, at step 14: what was restored once is restored again.
     results(tmp_path / "cut", kind, ours_first, cut=10)
-    rates, weights = results(tmp_path / "cut", kind, ours_first)
-    assert rates == whole_rates[-len(rates) :] and len(rates) == 6
+    rates, weights, num_steps = results(tmp_path / "cut", kind, ours_first)
+    assert rates == whole_rates and num_steps == 6
     for expected, found in zip(whole_weights, weights, strict=True):
         np.testing.assert_array_equal(found, expected)
 

@@ -28,7 +28,15 @@ _IDENTITY = re.compile(r"(?i)leader|chief|rank$|task_(id|type|index)|worker_(id|
 def functions_of(callback: keras.callbacks.Callback) -> list[types.FunctionType]:
     """Returns the custom methods of a callback, the functions that it holds, and the program's that these call."""
     held = [value for value in vars(callback).values() if isinstance(value, types.FunctionType)]
-    return bindings.with_callees([*python_objects.own_methods(type(callback)), *held])
+    owners = [callback, *bound_objects(callback).values()]
+    return bindings.with_callees(
+        [*(one for owner in owners for one in python_objects.own_methods(type(owner))), *held]
+    )
+
+
+def bound_objects(callback: keras.callbacks.Callback) -> dict[str, object]:
+    """Returns the objects whose methods a callback holds, by the name of the attribute."""
+    return {name: one.__self__ for name, one in vars(callback).items() if isinstance(one, types.MethodType)}
 
 
 def steers_training(callback: keras.callbacks.Callback) -> bool:

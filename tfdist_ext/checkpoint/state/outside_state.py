@@ -149,6 +149,8 @@ def _bindings_of(callback: keras.callbacks.Callback) -> Iterator[bindings.Bindin
     functions, attributes = callback_code.functions_of(callback), vars(callback.model)
     for function in functions:
         yield from bindings.of_function(function)
+    for owner in callback_code.bound_objects(callback).values():
+        yield bindings.Binding(type(owner).__name__, owner, lambda _: None)  # It is restored in place.
     names = {name for function in functions for name in bindings.names_in(function.__code__)}
     for name in sorted(names & attributes.keys() - _SET_BY_KERAS):
         if not isinstance(attributes[name], VARIABLES):
