@@ -22,6 +22,7 @@ from tfdist_ext.launch import report
 from tfdist_ext.layers import DynamicEmbedding, ShardedEmbedding
 from tfdist_ext.optimizers import RowWiseAdagrad
 from tfdist_ext.sharding import disk_table
+from tfdist_ext.sharding.dynamic import keys
 
 pytestmark = pytest.mark.usefixtures("float64")
 
@@ -114,6 +115,23 @@ def saved(model, folder):
     manager.save(1)
     manager.wait()
     return model
+
+
+@pytest.mark.full
+@programs.small_partitions(16)
+def test_a_table_that_has_never_evicted_does_not_do_so_in_a_restore(tmp_path, monkeypatch):
+    old, new = (network(capacity=rows, min_count=1) for rows in (32, 48))
+    # The halves of the keys are the old partitions, and these keys lie in the second of three new ones.
+    ids = keys.ids_of(np.arange(-12, 12) * 2**50 + 2**40)
+    old.layers[0].assign(ids, np.ones((24, 3)))
+    assert old.layers[0].statistics()["occupied"] == 24
+    saved(old, tmp_path)
+    manager = TrainingCheckpointManager(TrainingState(new), tmp_path)
+    with pytest.raises(tfdist_ext.errors.CheckpointMismatchError, match="8 of the 24 saved IDs"):
+        manager.restore_or_initialize()
+    monkeypatch.setenv("TFDIST_EXT_MAY_DIFFER", "ids")
+    manager.restore_or_initialize()
+    assert new.layers[0].statistics()["occupied"] == 16
 
 
 @pytest.mark.full

@@ -107,7 +107,8 @@ def _restore_map(
     kept = turns < size
     if keys.rows and not kept.all():
         is_smaller = members.sizes[keys.member] < sum(one.stop - one.start for one in saved)
-        _report_eviction(keys, int((~kept).sum()), len(kept), is_requested=is_smaller)
+        has_evicted = bool(old_totals[:, Total.EVICTIONS].any())
+        _report_eviction(keys, int((~kept).sum()), len(kept), is_requested=is_smaller or has_evicted)
     targets = (partitions * size + turns)[kept]
     new = np.zeros((count * size, ENTRY_WIDTH), np.int64)
     new[targets, KEY], new[targets, SCORE] = held[kept], scores[kept]
@@ -126,7 +127,7 @@ def _restore_map(
 
 
 def _report_eviction(keys: MapKeys, num_evicted: int, num_saved: int, *, is_requested: bool) -> None:
-    """Warns if the user has asked for fewer rows or for the eviction, and raises otherwise."""
+    """Warns if the user has asked for fewer rows or for eviction, or trains with it, and raises otherwise."""
     argument = "an `input_dim`" if keys.table.rules.is_stacked else "a `capacity`"
     message = (
         f"{num_evicted} of the {num_saved} saved IDs in this shard of `{keys.table.members.names[keys.member]}` do not "
