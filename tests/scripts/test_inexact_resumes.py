@@ -113,6 +113,38 @@ def test_state_that_cannot_be_saved_stops_a_resume_only_if_it_steers_training(
     assert Interruption.num_steps == 3
 
 
+@FULL
+def test_ordinary_objects_of_a_callback_that_steers_training_do_not_stop_a_resume(tmp_path):
+    def program(callbacks):
+        held_out = tf.data.Dataset.from_tensor_slices((X, Y)).shuffle(48).batch(48)
+
+        class Steering(keras.callbacks.Callback):
+            def __init__(self):
+                super().__init__()
+                self.schedule, self.options = keras.optimizers.schedules.CosineDecay(0.1, 5), Tally()
+                self.writer = tf.summary.create_file_writer(str(tmp_path / "board"))
+
+            def on_epoch_end(self, epoch, logs=None):
+                self.model.optimizer.learning_rate = self.schedule(epoch)
+                self.model.stop_training = self.model.evaluate(held_out, verbose=0)[0] < 0
+
+        return fitted(callbacks, X, Y, batch_size=24, more=[Steering()])[0]
+
+    check(program, tmp_path / "run", [4])
+
+
+@FULL
+def test_a_daily_job_may_adapt_a_normalization_to_new_data(tmp_path):
+    def program(callbacks, day):
+        (layer := keras.layers.Normalization()).adapt(X[day::2])
+        model = keras.Sequential([keras.Input((3,)), layer, keras.layers.Dense(1)])
+        model.compile("sgd", "mse")
+        fitted(callbacks, X[day::2], Y[day::2], model=model, epochs=day + 1)
+        return layer.get_weights()
+
+    np.testing.assert_equal(*(run(program, tmp_path, uses_manager=True, day=day)["result"] for day in (0, 1)))
+
+
 def test_only_a_store_that_follows_a_question_for_the_rank_parts_the_workers():
     class Prints(keras.callbacks.Callback):
         def on_train_batch_end(self, batch, logs=None):

@@ -145,7 +145,7 @@ def learned(callbacks, has_own_optimizer=False):
 @pytest.mark.parametrize(
     ("program", "options"),
     [
-        (annealed, {}),
+        pytest.param(annealed, {}, marks=FULL),
         pytest.param(annealed, {"uses_manager": True}, marks=FULL),
         pytest.param(learned, {}, marks=FULL),
         pytest.param(learned, {"has_own_optimizer": True}, marks=FULL),

@@ -43,12 +43,14 @@ class _Worker(NamedTuple):
         objects: The fingerprint of the objects that have a `state_dict`.
         position: The fingerprint of the input position.
         notes: On the chief, the files that identify the run.
+        origin: The fields of its record that say how its call started.
     """
 
     streams: dict[str, bytes]
     objects: str
     position: str
     notes: dict[str, str]
+    origin: dict[str, Any]
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -91,7 +93,8 @@ class Survivor:
             assert self.state.position is not None
             position = _fingerprint(self.state.position.state().to_plain())
             notes = {} if self.participants.index else self.second_copy.notes(self.directory.path)
-            own = list(_Worker(_streams(), objects, position, notes))
+            origin = {"start": self.state.start, "call": self.state.call}
+            own = list(_Worker(_streams(), objects, position, notes, origin))
         found = self.participants.gather(own, "state of each worker")
         workers = [_Worker(*one) for one in found if one]
         if len(workers) == len(found) and len({(one.objects, one.position) for one in workers}) == 1:
@@ -199,7 +202,7 @@ class Survivor:
 
         def record(worker: int) -> bytes:
             random = own["random"] | {name: plain_data.loads(one) for name, one in streams[worker].items()}
-            return plain_data.dumps(own | {"worker": worker, "random": random})
+            return plain_data.dumps(own | self._workers[worker].origin | {"worker": worker, "random": random})
 
         first, *others = map(record, range(len(streams)))
         attempt = layout.new_attempt()

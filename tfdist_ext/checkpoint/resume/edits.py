@@ -167,7 +167,11 @@ class Edits:
         self.after = weight_digests.of_model(self._model) if found else None
         lost = found & weight_digests.changed(self.after or {}, self._before)
         certain = differing if is_same_seed else differing & self._touched if is_new_day else set()
-        return lost, lost & certain
+        # A job may adapt such a layer to the data of each day, and expects the saved statistics.
+        adapted = [
+            layer for layer in compat.layers_of(self._model) if isinstance(layer, keras.layers.Normalization)
+        ]
+        return lost, lost & certain - {id(weight) for layer in adapted for weight in layer.weights}
 
 
 def seeds_of(model: keras.Model | None) -> str | None:

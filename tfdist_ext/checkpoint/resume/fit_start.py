@@ -163,11 +163,16 @@ class FitStart:
 
     def require_exact(self, name: str, reason: str) -> None:
         """Raises on all workers if any has a reason why the resume is not exact, unless `name` may differ."""
-        own = "" if preflight.allows_difference(name) else reason
-        if reason := next(
-            filter(None, self._participants.gather(own, f"exact {name}", stream="restore")), ""
-        ):
+        own = "" if preflight.allows_difference(name) or self._is_catching_up else reason
+        reasons = self._participants.gather(own, f"exact {name}", stream="restore")
+        if reason := next(filter(None, reasons), ""):
             raise errors.CheckpointError(f"{reason} {preflight.how_to_continue(name)}", path=self._path)
+
+    @property
+    def _is_catching_up(self) -> bool:
+        """Whether this is an elastic worker that will get its state from those that train."""
+        job = savable(self._state.strategy).elastic_job
+        return job is not None and job.is_skipping
 
     @property
     def has_lost_new_edits(self) -> bool:
@@ -208,8 +213,7 @@ class FitStart:
 
     def _put_files_back(self) -> None:
         # An elastic worker that catches up must not replace the files of those that train.
-        job = savable(self._state.strategy).elastic_job
-        if self.restored is not None and not (job and job.is_skipping):
+        if self.restored is not None and not self._is_catching_up:
             folder, is_chief = self.restored.path, self._participants.index == 0
             saved = (self.restored.saved if is_chief else SavedState.read(folder)).files
             if saved is not None or self.is_complete:

@@ -31,7 +31,7 @@ from tfdist_ext.checkpoint.state.callback_attributes import (
     why_no_state,
     without_sign,
 )
-from tfdist_ext.checkpoint.state.outside_state import OutsideState
+from tfdist_ext.checkpoint.state.outside_state import OutsideState, digest
 from tfdist_ext.checkpoint.state.written_files import WrittenFiles
 
 # The entry of the `OutsideState`. No class has this name.
@@ -106,6 +106,7 @@ class CallbackStates:
         watched = [one for one in callbacks if one not in own and not self.has_state_dict(one)]
         self._watched = dict(zip(_names(watched), watched, strict=True))
         self._outside = OutsideState({})
+        self._unwritable: dict[str, dict[str, str | None]] = {}
         self._reported: set[str] = set()
         self.uncaptured: list[Piece] = []
         self._edits: dict[str, dict[str, bytes]] = {}
@@ -158,6 +159,10 @@ class CallbackStates:
         self._begun = {
             name: _attributes(callback, self.is_saved_otherwise) for name, callback in self._callbacks.items()
         }
+        self._unwritable = {
+            name: {key: digest(vars(self._callbacks[name])[key]) for key in attributes.unwritable}
+            for name, attributes in self._begun.items()
+        }
 
     def state(self) -> dict[str, Any]:
         """Returns the state by name of the callback, as plain data."""
@@ -174,12 +179,16 @@ class CallbackStates:
         """Says of each callback whether it can be saved as it is now."""
         pieces = {piece.name: piece for piece in self.attribute_pieces()}
         found = dict(zip(self._callbacks, pieces.values(), strict=True))
-        incomplete = [(self._callbacks[name], one) for name, one in found.items() if not one.captured]
+        incomplete = [
+            (self._callbacks[name], one)
+            for name, one in found.items()
+            if not one.captured and self._has_lost(name)
+        ]
         for name, paths in self._outside.unsaved().items():
-            listed = ", ".join(f"`{path}`" for path in paths[:5])
+            listed = ", ".join(f"`{path}`" for path in list(paths)[:5])
             reason = f"it uses {listed}, which can change while training and cannot be saved; keep plain data instead"
             piece = Piece(name=f"callbacks/{name}", captured=False, reason=reason)
-            incomplete.append((self._watched[name], piece))
+            incomplete += [(self._watched[name], piece)] * any(paths.values())
             if self.report_outside_state(piece):
                 pieces[piece.name] = piece
         self.uncaptured = [piece for callback, piece in incomplete if callback_code.steers_training(callback)]
@@ -264,11 +273,22 @@ class CallbackStates:
         return Piece(name=piece, captured=True, reason="the attributes that `fit` changed")
 
     def _not_captured(self, name: str, callback: Any) -> list[str]:
-        now, begun = _attributes(callback, self.is_saved_otherwise), self._begun[name]
-        reasons = []
-        if now.unwritable:
-            unwritable = ", ".join(f"`{attribute}`" for attribute in now.unwritable)
-            reasons.append(f"{unwritable} cannot be written as plain data")
+        now = _attributes(callback, self.is_saved_otherwise)
+        unwritable = ", ".join(f"`{attribute}`" for attribute in now.unwritable)
+        return [f"{unwritable} cannot be written as plain data"] * bool(unwritable) + self._lost_changes(
+            name, now
+        )
+
+    def _has_lost(self, name: str) -> bool:
+        """Returns whether training has changed what is not captured. Other such objects are settings."""
+        callback = self._callbacks[name]
+        now, first = _attributes(callback, self.is_saved_otherwise), self._unwritable.get(name, {})
+        digests = {key: digest(vars(callback)[key]) for key in now.unwritable}
+        is_changed = any(one is None or one != first.get(key) for key, one in digests.items())
+        return is_changed or bool(self._lost_changes(name, now))
+
+    def _lost_changes(self, name: str, now: Attributes) -> list[str]:
+        callback, begun, reasons = self._callbacks[name], self._begun[name], []
         if not is_of_keras(callback):
             reasons += [
                 f"`{attribute}` became a {type(value).__name__} while training, which cannot be written as plain data"

@@ -64,7 +64,7 @@ class OutsideState:
         self._saved = {id(one): one for one in saved}
         self._of_input = {id(one): one for one in of_input if not isinstance(one, _SCALARS)}
         slots = self._slots()
-        self._first = {path: _digest(slot.value) for path, slot in slots.items()}
+        self._first = {path: digest(slot.value) for path, slot in slots.items()}
         self._scalars = {path: slot.value for path, slot in slots.items() if isinstance(slot.value, _SCALARS)}
         self._has_loaded = False
 
@@ -76,12 +76,14 @@ class OutsideState:
             if self._can_save(path, slot)
         }
 
-    def unsaved(self) -> dict[str, list[str]]:
-        """Returns the paths of the other values that have changed, by callback."""
-        found: dict[str, list[str]] = {}
+    def unsaved(self) -> dict[str, dict[str, bool]]:
+        """Returns the other values that have changed: by callback and path, whether a restart certainly resets it."""
+        found: dict[str, dict[str, bool]] = {}
         for path, slot in self._changed().items():
             if not self._can_save(path, slot):
-                found.setdefault(slot.callback, []).append(path)
+                # The input may repeat its changes, and a shuffled dataset has the same examples in any order.
+                is_lost = slot.assign is not None and not isinstance(slot.value, tf.data.Dataset)
+                found.setdefault(slot.callback, {})[path] = is_lost
         return found
 
     def load(self, state: Mapping[str, Any]) -> list[str]:
@@ -96,7 +98,7 @@ class OutsideState:
                     assign(self._scalars[path])
                 continue
             first, content = state[path]
-            is_known = self._first.get(path) in (first, _digest(content)) or isinstance(value, VARIABLES)
+            is_known = self._first.get(path) in (first, digest(content)) or isinstance(value, VARIABLES)
             if is_known and not is_path(content):
                 self._first[path] = first
                 self._scalars.pop(path, None)
@@ -107,7 +109,7 @@ class OutsideState:
         return kept
 
     def _changed(self) -> dict[str, _Slot]:
-        digests = ((path, slot, _digest(slot.value)) for path, slot in self._slots().items())
+        digests = ((path, slot, digest(slot.value)) for path, slot in self._slots().items())
         return {path: slot for path, slot, now in digests if now is None or now != self._first.get(path)}
 
     def _can_save(self, path: str, slot: _Slot) -> bool:
@@ -217,7 +219,7 @@ def _content(value: Any) -> Any:
     return list(value) if isinstance(value, collections.deque) else value
 
 
-def _digest(value: Any) -> str | None:
+def digest(value: Any) -> str | None:
     """Returns a text that changes with a value, or None if its progress cannot be seen."""
     with contextlib.suppress(Exception):  # User code. A value that cannot be inspected counts as changed.
         if isinstance(value, VARIABLES):
