@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import math
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
@@ -40,6 +41,8 @@ def encode(value: Any, where: str = "state") -> Any:
             value if isinstance(value, int) or math.isfinite(value) else {_MARK: "float", "of": repr(value)}
         )
     if isinstance(value, list):
+        if has_only_numbers(value):
+            return list(value)
         return [encode(item, f"{where}[{index}]") for index, item in enumerate(value)]
     if isinstance(value, dict):
         return _encode_dict(value, where)
@@ -49,6 +52,12 @@ def encode(value: Any, where: str = "state") -> Any:
         items = list(value) if isinstance(value, tuple) else sorted(value, key=repr)
         return {_MARK: type(value).__name__, "of": encode(items, where)}
     return _encode_array(value, where)
+
+
+def has_only_numbers(values: Collection[Any]) -> bool:
+    """Returns quickly whether all values are finite floats, or all are integers, as in a callback's long logs."""
+    kinds = set(map(type, values))
+    return kinds == {int} or (kinds == {float} and math.isfinite(sum(values)))
 
 
 def decode(value: Any) -> Any:

@@ -195,7 +195,10 @@ def _is_plain(value: Any, limit: int) -> bool:
         one = pending.pop()
         if isinstance(one, dict | list) or type(one) in (tuple, set):
             limit -= len(one)
-            pending += [] if limit < 0 else [*one, *one.values()] if isinstance(one, dict) else one
+            if limit >= 0 and isinstance(one, dict):
+                pending += [*one, *one.values()]
+            elif limit >= 0 and not plain_data.has_only_numbers(one):
+                pending += one
         elif isinstance(one, np.ndarray) and not one.dtype.hasobject:
             limit -= one.size
         elif isinstance(one, tf.Tensor) and one.dtype.is_numeric and not tf.is_symbolic_tensor(one):
