@@ -56,6 +56,7 @@ def use_everything():
     with tfdist_ext.placement.on("/CPU:0"):
         keras.layers.Dense(1)
     tf.function(tfdist_ext.placement.on("/CPU:0")(lambda: tf.constant(1.0)))()
+    from tfdist_ext.checkpoint.state import stale_files
     from tfdist_ext.scripts import seeds
     from tfdist_ext.scripts.files import frameworks
     from tfdist_ext.scripts.whole_script import WholeScript
@@ -64,6 +65,7 @@ def use_everything():
     seeds.set_everywhere(seeds.FIRST_GENERATED_SEED)
     keras.distribution.DataParallel()
     frameworks.install()
+    stale_files.guard(["stale.weights.h5"])
 
 
 def main():

@@ -10,6 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist_ext
+from tests.unit.checkpoint.jobs import Seen
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
 
 NUM_BATCHES = 4
@@ -95,7 +96,7 @@ class Run:
     def __init__(self, script, strategy, folder, *, checkpoints=True, interrupt_at=None):
         keras.utils.set_random_seed(1)
         self.script, self.strategy, self.folder, self.interrupt_at = script, strategy, folder, interrupt_at
-        self.points, self.results = [], []
+        self.points, self.results, self.seen = [], [], Seen()
         with strategy.scope():
             self.base = keras.layers.Dense(4, "tanh", trainable=False)
             dropout = [keras.layers.Dropout(0.2, seed=2)] if script.has_dropout else []
@@ -159,7 +160,7 @@ class Run:
             initial_epoch=first_epoch,
             steps_per_epoch=3 if self.script.input == "repeated" else None,
             validation_data=make_dataset("ordered")[0] if phase.validates else None,
-            callbacks=[*callbacks, *([self.manager.keras_callback()] if self.manager else [])],
+            callbacks=[self.seen, *callbacks, *([self.manager.keras_callback()] if self.manager else [])],
             shuffle=False,
             verbose=0,
         )
@@ -241,9 +242,8 @@ def check(seed, where, folder, steps_per_execution=1):
             # Replicas sum in another order: about 40 float64 steps of 1e-16 each, amplified by Adam.
             np.testing.assert_allclose(one, other, rtol=0, atol=1e-11, err_msg=message)
         # Only the steps since the last checkpoint are repeated.
-        steps = [point for point in resumed.points if len(point) == 3]
         later = [point for point in reference.points[reference.points.index(points[-1]) :] if len(point) == 3]
-        assert len(steps) <= len(later) + script.save_every, message
+        assert len(resumed.seen.batches) <= len(later) + script.save_every, message
     finally:
         keras.config.set_floatx("float32")
         keras.config.set_dtype_policy("float32")

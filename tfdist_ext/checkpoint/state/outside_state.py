@@ -139,12 +139,19 @@ class OutsideState:
         if is_reference(value) and not python_objects.reshuffles(value):
             return
         if id(value) in self._of_input:
-            yield path, slot._replace(assign=None)
+            yield path, _Slot(name, value, None)
         elif depth and (members := _members(value)):
             for key, member, assign in members:
-                yield from self._leaves(path + key, _Slot(name, member, assign), depth - 1)
+                # An object may hold the training data too, which only a callback that names it can read.
+                is_input = isinstance(member, Iterator | tf.data.Dataset)
+                if not is_input or key[1:] in _names_in(self._callbacks[name]):
+                    yield from self._leaves(path + key, _Slot(name, member, assign), depth - 1)
         else:
             yield path, slot
+
+
+def _names_in(callback: keras.callbacks.Callback) -> set[str]:
+    return {name for one in callback_code.functions_of(callback) for name in bindings.names_in(one.__code__)}
 
 
 def _bindings_of(callback: keras.callbacks.Callback) -> Iterator[bindings.Binding]:
@@ -153,8 +160,7 @@ def _bindings_of(callback: keras.callbacks.Callback) -> Iterator[bindings.Bindin
         yield from bindings.of_function(function)
     for owner in callback_code.bound_objects(callback).values():
         yield bindings.Binding(type(owner).__name__, owner, lambda _: None)  # It is restored in place.
-    names = {name for function in functions for name in bindings.names_in(function.__code__)}
-    for name in sorted(names & attributes.keys() - _SET_BY_KERAS):
+    for name in sorted(_names_in(callback) & attributes.keys() - _SET_BY_KERAS):
         if not isinstance(attributes[name], VARIABLES):
             assign = functools.partial(setattr, callback.model, name)
             yield bindings.Binding(f"model.{name}", attributes[name], assign)
