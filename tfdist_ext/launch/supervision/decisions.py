@@ -8,6 +8,7 @@ Time is an argument and actions are returned, so that every rule here is tested 
   that only serve get time to end by themselves, and are then stopped without blame;
 - an evaluator gets a longer time to finish its last evaluation;
 - a first signal is passed on, a second one kills;
+- a closed terminal becomes SIGTERM with a longer time, so that the tasks save;
 - tasks that save after Ctrl-C get a longer time, because the user can end the wait;
 - so does a task that saves after the loss of a peer.
 """
@@ -24,6 +25,8 @@ from tfdist_ext.cluster.outcome import exit_status
 
 SAVING_SECONDS = 3600.0
 SURVIVOR_SECONDS = 300.0
+# The least time that tasks get to save after the loss of their terminal or their launcher.
+HANGUP_SECONDS = 120.0
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -208,6 +211,11 @@ class JobDecisions:
         cause = self._interrupted_by or (self.first_failure and exit_status(self.first_failure.code) - 128)
         if self.phase is Phase.STOPPING and signum == cause == signal.SIGTERM:
             return []
+        if signum == signal.SIGHUP:  # The shell and the kernel may each send one.
+            if self.phase in (Phase.STOPPING, Phase.KILLING):
+                return []
+            self._interrupted_by = signum
+            return self._stop(signal.SIGTERM, time, at_least_seconds=HANGUP_SECONDS)
         if self.phase in (Phase.STOPPING, Phase.KILLING):
             return self._kill()
         self._interrupted_by = signum
@@ -257,9 +265,9 @@ class JobDecisions:
         """While draining, only an evaluator still has work of its own; the others have lost their chief."""
         return self.phase is Phase.TRAINING or (self.phase is Phase.DRAINING and task.type == "evaluator")
 
-    def _stop(self, signum: int, time: float) -> list[Action]:
+    def _stop(self, signum: int, time: float, at_least_seconds: float = 0.0) -> list[Action]:
         self.phase, self._stopped_at = Phase.STOPPING, time
-        self.deadline = time + self._rules.grace_seconds
+        self.deadline = time + max(self._rules.grace_seconds, at_least_seconds)
         return [*(SendSignal(task, signum) for task in self.running), *self._finish_if_empty()]
 
     def _kill(self) -> list[Action]:
