@@ -56,7 +56,7 @@ def from_slurm(
         >>> [address for _, address in cluster.members], str(cluster.task)
         (['n9:8888', 'n9:8889', 'n10:8888'], 'worker:2')
     """
-    hosts = list(itertools.islice(_hosts(_read(environ, "SLURM_STEP_NODELIST")), MAX_TASKS + 1))
+    hosts = list(itertools.islice(expand_hosts(_read(environ, "SLURM_STEP_NODELIST")), MAX_TASKS + 1))
     if len(hosts) > MAX_TASKS:
         raise _bad_hosts(_read(environ, "SLURM_STEP_NODELIST"))
     counts = _counts(_read(environ, "SLURM_STEP_TASKS_PER_NODE"))
@@ -142,7 +142,7 @@ def _components(hosts: list[str], environ: Mapping[str, str] | None) -> list[lis
     for number in itertools.count():
         if not (listed := environment_lib.variable(f"SLURM_JOB_NODELIST_HET_GROUP_{number}", environ)):
             break
-        components = dict.fromkeys(itertools.islice(_hosts(listed), MAX_TASKS), number) | components
+        components = dict.fromkeys(itertools.islice(expand_hosts(listed), MAX_TASKS), number) | components
     groups: dict[int, list[int]] = {}
     for position, host in enumerate(hosts):
         groups.setdefault(components.get(host, 0), []).append(position)
@@ -246,7 +246,7 @@ def _counts(text: str) -> list[int]:
     return counts
 
 
-def _hosts(text: str) -> Iterator[str]:
+def expand_hosts(text: str) -> Iterator[str]:
     """Expands `a[1-2,08],b` to a1, a2, a08, b."""
     for part in re.split(r",(?![\d,-]*+\])", text):
         if (

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import collections
+import itertools
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from tfdist_ext.cluster import Task
+from tfdist_ext.cluster import Task, slurm
+from tfdist_ext.errors import ClusterSpecError
 from tfdist_ext.input_limits import MAX_TASKS, MAX_TASKS_PER_HOST
 from tfdist_ext.json_input import shortened
 from tfdist_ext.launch.plan import JobShape, check_tasks_of_host
@@ -14,7 +16,9 @@ from tfdist_ext.launch.plan import JobShape, check_tasks_of_host
 # A leading hyphen would make the name an option of ssh.
 _NAME = re.compile(r"(?:\w[\w.@\\-]*@)?[\w:][\w.:%-]*")
 _MAX_NAME_LENGTH = 1024
-_ENTRY = re.compile(r"(?P<name>[^:\[\]]*(?:\[[^\[\]]+\])?)(?::(?P<slots>[0-9]+))?")
+_SSH_PORT = "22"
+_ENTRY = re.compile(r"(?P<name>(?:[^:\[\]]|\[[^\[\]]+\])*)(?::(?P<slots>[0-9]+))?")
+_ADDRESS = re.compile(r"\[([^\[\]]*[:.][^\[\]]*)\]")
 _LINE = re.compile(r"(?P<name>\S+)(?:\s+slots\s*=\s*(?P<slots>[0-9]+))?(?:\s+max[_-]slots\s*=\s*[0-9]+)?")
 
 
@@ -27,9 +31,11 @@ def parse_list(text: str, default_slots: int = 1) -> dict[str, int]:
     Example:
         >>> parse_list("one,me@two:4,[fd00::3]:2")
         {'one': 1, 'me@two': 4, 'fd00::3': 2}
+        >>> parse_list("node[01-02,7]:2")
+        {'node01': 2, 'node02': 2, 'node7': 2}
     """
     entries = []
-    for entry in map(str.strip, text.split(",")):
+    for entry in map(str.strip, re.split(r",(?![\d,-]*+\])", text)):
         if not (found := _ENTRY.fullmatch(entry)):
             raise ValueError(
                 f"--hosts takes NAME or NAME:WORKERS, separated by commas, with IPv6 addresses in brackets; "
@@ -65,24 +71,38 @@ def _lines(text: str, path: str) -> Iterator[tuple[str, re.Match[str]]]:
 def _slots(entries: Iterable[tuple[str, re.Match[str]]], default_slots: int, source: str) -> dict[str, int]:
     slots: collections.Counter[str] = collections.Counter()
     for place, found in entries:
-        name, count = re.sub(r"[\[\]]", "", found["name"]), int(found["slots"] or default_slots)
-        if len(name) > _MAX_NAME_LENGTH or not _NAME.fullmatch(name):
-            raise ValueError(f"{place}: {shortened(name)!r} is not a host name")
-        if count > MAX_TASKS_PER_HOST:  # Probably an SSH port, as in `host:2222`.
+        count = int(found["slots"] or default_slots)
+        if count > MAX_TASKS_PER_HOST or (found["slots"] == _SSH_PORT and found.re is _ENTRY):
             raise ValueError(
-                f"{place}: {count} is the number of workers on {name}, not a port. Set ports in ~/.ssh/config. "
-                f"The limit is {MAX_TASKS_PER_HOST} workers per host"
+                f"{place}: {count} is the number of workers on {shortened(found['name'])}, not a port. Set ports in "
+                f"~/.ssh/config. A host file can give a host up to {MAX_TASKS_PER_HOST} workers, as `NAME slots=N`"
             )
-        slots[name] += count
-        if slots[name] > MAX_TASKS_PER_HOST:
-            raise ValueError(
-                f"{place}: {name} has more than the limit of {MAX_TASKS_PER_HOST} workers per host"
-            )
-        if len(slots) > MAX_TASKS:
-            raise ValueError(f"{source} names more than the limit of {MAX_TASKS} hosts")
+        for name in _names(found["name"], place):
+            slots[name] += count
+            if slots[name] > MAX_TASKS_PER_HOST:
+                raise ValueError(
+                    f"{place}: {name} has more than the limit of {MAX_TASKS_PER_HOST} workers per host"
+                )
+            if len(slots) > MAX_TASKS:
+                raise ValueError(f"{source} names more than the limit of {MAX_TASKS} hosts")
     if not slots.total():
         raise ValueError(f"{source} names no host with a worker")
     return dict(slots)
+
+
+def _names(text: str, place: str) -> list[str]:
+    """Removes the brackets of an address, and expands ranges as Slurm does."""
+    user, at, host = text.rpartition("@")
+    names = [address[1] if (address := _ADDRESS.fullmatch(host)) else host]
+    if "[" in names[0] and len(text) <= _MAX_NAME_LENGTH:
+        try:
+            names = list(itertools.islice(slurm.expand_hosts(host), MAX_TASKS + 1))
+        except ClusterSpecError:
+            raise ValueError(f"{place}: {shortened(text)!r} is not a range such as node[01-03]") from None
+    names = [user + at + name for name in names]
+    if len(text) > _MAX_NAME_LENGTH or not all(map(_NAME.fullmatch, names)):
+        raise ValueError(f"{place}: {shortened(text)!r} is not a host name")
+    return names
 
 
 def worker_slots(slots: Mapping[str, int]) -> list[str]:
