@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import pathlib
+import socket
 from collections.abc import Callable
 
 from tfdist_ext import errors
@@ -37,6 +39,20 @@ def boot_id() -> str:
         return pathlib.Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return ""
+
+
+def network_id() -> str:
+    """Returns a digest of this host's IP addresses. It separates clones of a running VM, which share their boot ID."""
+    import psutil
+
+    entries = [entry for entries in psutil.net_if_addrs().values() for entry in entries]
+    # Link-local addresses come and go with containers.
+    addresses = {
+        entry.address
+        for entry in entries
+        if entry.family in (socket.AF_INET, socket.AF_INET6) and not entry.address.startswith("fe80:")
+    }
+    return hashlib.sha256(" ".join(sorted(addresses)).encode()).hexdigest()[:16]
 
 
 def is_on_local_disk(path: str) -> bool:

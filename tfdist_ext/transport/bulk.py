@@ -88,7 +88,7 @@ def _this_host() -> str | None:
     except OSError:
         return None  # Not Linux: there are no abstract sockets either.
     # Containers may share a network and run as different users, whom the sockets keep apart.
-    return " ".join([boot, *spaces, str(os.geteuid())]) if boot else None
+    return " ".join([boot, operating_system.network_id(), *spaces, str(os.geteuid())]) if boot else None
 
 
 def host_label(announcement: Any) -> str:

@@ -51,7 +51,9 @@ class Disks:
     @classmethod
     def discover(cls, rank: int, gather: Callable[[Any], list[Any]]) -> Disks:
         """Compares the workers, all of which call this with a function that gathers JSON values."""
-        hosts = gather(own := describe())
+        hosts = gather({**describe(), "network": operating_system.network_id()})
+        _separate_clones(hosts, [host.pop("network") for host in hosts], rank, gather)
+        own = hosts[rank]
         if len({host["kernel"] for host in hosts}) == 1:
             return cls(hosts, rank)
         # Each host may have its own network volume, which only a marker reveals.
@@ -60,9 +62,7 @@ class Disks:
             markers = {}
             for home in remote:
                 with contextlib.suppress(OSError):
-                    (marker := pathlib.Path(home, f".tfdist-ext-{secrets.token_hex(8)}")).touch()
-                    stack.callback(marker.unlink, missing_ok=True)
-                    markers[home] = str(marker)
+                    markers[home] = _mark(home, stack)
             everyone, probes = gather(markers)[: rank + 1], {}
             for home in markers:
                 if all(home in theirs for theirs in everyone):
@@ -100,6 +100,33 @@ class Disks:
         if here[0] in _LOCAL and there[0] in _LOCAL:
             return own["kernel"] == other["kernel"] and here == there
         return True
+
+
+def _mark(directory: str, stack: contextlib.ExitStack) -> str:
+    """Creates a file that lasts as long as `stack`, and returns its path."""
+    (marker := pathlib.Path(directory, f".tfdist-ext-{secrets.token_hex(8)}")).touch()
+    stack.callback(marker.unlink, missing_ok=True)
+    return str(marker)
+
+
+def _separate_clones(
+    hosts: list[Host], networks: list[str], rank: int, gather: Callable[[Any], list[Any]]
+) -> None:
+    """Gives clones of a running VM their own kernels. Unlike containers, they have equal mounts but other files."""
+    kernels = [host["kernel"] for host in hosts]
+    if len(set(zip(kernels, networks, strict=True))) == len(set(kernels)):
+        return
+    with contextlib.ExitStack() as stack:
+        marker = None
+        with contextlib.suppress(OSError):
+            marker = _mark(hosts[rank]["homes"][0], stack)
+        is_clone = any(
+            path and kernels[other] == kernels[rank] and not os.path.exists(path)
+            and _location(hosts[other], path) == _location(hosts[rank], path)
+            for other, path in enumerate(gather(marker))
+        )  # fmt: skip
+        for host, network, has_own_kernel in zip(hosts, networks, gather(is_clone), strict=True):
+            host["kernel"] += f" {network}" * has_own_kernel
 
 
 def describe() -> Host:
