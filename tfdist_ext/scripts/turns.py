@@ -11,7 +11,9 @@ import contextlib
 import functools
 import hashlib
 import json
+import logging as python_logging
 import multiprocessing
+import os
 import pathlib
 import sys
 import threading
@@ -258,15 +260,23 @@ class Turns:
                 self._group.abandon(_STREAM)
 
     def finish(self) -> None:
-        """Ends the script. The others run its last stretch only if they may have files of their own to write."""
+        """Ends the script. The others run its last stretch only if they may have files to write or to complete."""
         with observing(False):
             self.files.scratch.refresh()
             has_changes = self._group.rank or self.files.recorder.has_changes()
-            is_needed = (
-                has_changes and not self.files.scratch.is_child and ranks.is_read_by_script(self._group.rank)
+            is_needed = not self.files.scratch.is_child and (
+                (has_changes and ranks.is_read_by_script(self._group.rank)) or self._has_unfinished_files()
             )
         if is_needed:
             self.stop()
+
+    def _has_unfinished_files(self) -> bool:
+        """Returns whether another disk has a file, other than a log, that the last stretch continues."""
+        disks = self.files.disks
+        if not (others := set(disks.groups) - {disks.groups[disks.rank]}):
+            return False
+        continued = self.files.recorder.continued() - _log_files()
+        return any(not disks.may_share(rank, path) for path in continued for rank in others)
 
     def explain(self, error: BaseException) -> None:
         """Logs the line and the remedy if an uncaught error comes from code that the leader has run already."""
@@ -308,6 +318,16 @@ class Turns:
 
 def _notice_key(key: str) -> str:
     return f"script/{hashlib.blake2b(ascii(key).encode(), digest_size=16).hexdigest()}"
+
+
+def _log_files() -> set[str]:
+    loggers = [python_logging.root, *python_logging.root.manager.loggerDict.values()]
+    handlers = [
+        one for logger in loggers if isinstance(logger, python_logging.Logger) for one in logger.handlers
+    ]
+    return {
+        os.path.realpath(one.baseFilename) for one in handlers if isinstance(one, python_logging.FileHandler)
+    }
 
 
 def _written_bytes() -> int | None:

@@ -65,6 +65,9 @@ class Recorder:
         # With the descriptor, if it is the only way to write the file.
         self._maybe_open: dict[str, int | None] = {}
         self._last_changed = ""
+        # The paths that earlier turns have changed, and those that the last one has left open.
+        self._earlier: set[str] = set()
+        self._left_open: set[str] = set()
 
     def begin(self) -> None:
         """Starts a turn, without the calls that other threads completed just after the previous one."""
@@ -99,6 +102,10 @@ class Recorder:
     def has_changes(self) -> bool:
         """Returns whether this turn has changed a path."""
         return bool(self._changes)
+
+    def continued(self) -> set[str]:
+        """Returns the files of earlier turns that this turn has changed, or could write without opening them."""
+        return self._left_open | set(filter(self.time_of_change, self._earlier))
 
     def opened(self, path: str, descriptor: int | None) -> None:
         """Notes that a file was opened for writing."""
@@ -152,6 +159,8 @@ class Recorder:
             by_key[key].append((at, None if name in skipped else outcome))
         needed = {key: [one for _, one in found] for key, found in by_key.items() if found[0][0] <= last}
         changed = list(self._changes)
+        self._earlier.update(filter(None, changed))
+        self._left_open = set(self._maybe_open)
         final_writes = [
             name
             for path, (name, at) in list(self.writes.items())
