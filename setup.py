@@ -57,6 +57,7 @@ TEST_TOOLS = [
     "pytest-timeout>=2.3",
     "pytest-xdist>=3.8",
     "ruff>=0.8",
+    "uv>=0.9",
     *DOCS,
     *NOTEBOOKS,
     *REPORT,

@@ -47,7 +47,7 @@ _TLS_HANDSHAKE = b"\x16"
 _ACCEPTED = b"\x01"
 
 
-def _tls_context(protocol: int, credentials_path: str) -> ssl.SSLContext:
+def tls_context(protocol: int, credentials_path: str) -> ssl.SSLContext:
     """Returns a context that presents the cluster's certificate and trusts no other."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -70,7 +70,7 @@ def _limit_outages(connection: socket.socket, seconds: float) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(milliseconds))
 
 
-class _Secured:
+class Secured:
     """A TLS connection on which one thread can send while another one receives, which `ssl.SSLSocket` forbids.
 
     It encrypts in memory, so a system call moves many records. The constructor performs the handshake.
@@ -129,10 +129,10 @@ class _Secured:
         self.connection.sendall(encrypted)
 
 
-def _relay(local: socket.socket, remote: _Secured) -> None:
+def _relay(local: socket.socket, remote: Secured) -> None:
     """Copies both ways until either side ends."""
 
-    def copy(source: socket.socket | _Secured, target: socket.socket | _Secured) -> None:
+    def copy(source: socket.socket | Secured, target: socket.socket | Secured) -> None:
         buffer = memoryview(bytearray(_BUFFER_BYTES))
         with contextlib.suppress(OSError):
             while size := source.recv_into(buffer):
@@ -185,8 +185,8 @@ class _Proxy:
     ):
         self._task, self._public, self._authorization = task, public, authorization
         self._outage_seconds, self._awaited = outage_seconds, awaited
-        self._client = _tls_context(ssl.PROTOCOL_TLS_CLIENT, credentials_path)
-        self._server = _tls_context(ssl.PROTOCOL_TLS_SERVER, credentials_path)
+        self._client = tls_context(ssl.PROTOCOL_TLS_CLIENT, credentials_path)
+        self._server = tls_context(ssl.PROTOCOL_TLS_SERVER, credentials_path)
         self._server_port = 0
         # The target address of both sockets of each outgoing connection.
         self._outgoing: dict[socket.socket, str] = {}
@@ -234,7 +234,7 @@ class _Proxy:
                 _limit_outages(
                     plain, self._outage_seconds if target in self._awaited else _WORKER_OUTAGE_SECONDS
                 )
-                remote, confirmation = _Secured(plain, self._client), memoryview(bytearray(1))
+                remote, confirmation = Secured(plain, self._client), memoryview(bytearray(1))
                 if not remote.recv_into(confirmation) or confirmation != _ACCEPTED:
                     raise ConnectionResetError
             except ssl.SSLCertVerificationError:
@@ -261,7 +261,7 @@ class _Proxy:
             return
         _limit_outages(plain, self._outage_seconds)
         try:
-            remote = _Secured(plain, self._server)
+            remote = Secured(plain, self._server)
         except ssl.SSLError as error:
             self._warn(peer, f"TLS failed with {error.reason}", "give it the same cluster secret")
             return

@@ -24,6 +24,7 @@ _SUBCOMMANDS = (
         "tfdist_ext.launch.run",
         "start a script that creates a strategy: tfdist-ext run -- python train.py",
     ),
+    ("jobs", "tfdist_ext.launch.jobs", "list, follow, stop, fetch and remove the jobs on other hosts"),
     (
         "tune",
         "tfdist_ext.launch.tune",
@@ -69,7 +70,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         hint = f" Did you mean {close[0]!r}?" if close else ""
         sys.stderr.write(f"tfdist-ext: unknown subcommand {name!r}.{hint}\n\n{_help()}")
         return 2
-    if name in ("demo", "run", "selftest", "train", "tune"):
+    if name in ("demo", "jobs", "run", "selftest", "train", "tune"):
         try:
             operating_system.require_posix()
         except errors.TfdistError as error:

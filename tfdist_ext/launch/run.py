@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import dataclasses
-import functools
 import math
 import pathlib
 import secrets
 import shutil
 import signal
-import tempfile
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
-from tfdist_ext.cluster import Task, elastic_launch, launchers, mpirun, resolver
+from tfdist_ext.cluster import elastic_launch, launchers, mpirun, resolver
 from tfdist_ext.cluster import environment as environment_lib
 from tfdist_ext.input_limits import MAX_CPUS
-from tfdist_ext.launch import lone_training, report
+from tfdist_ext.launch import lone_training
 from tfdist_ext.launch.defaults import Default, given
+from tfdist_ext.launch.job import Job, Supervision
 from tfdist_ext.launch.local_hosts import LocalHosts
 from tfdist_ext.launch.local_job import LocalJob
-from tfdist_ext.launch.mpi import LocalMpi
 from tfdist_ext.launch.plan import (
     PROTECTION_NEEDS_PS,
     SETTINGS_EXCLUDE_PS,
@@ -29,16 +26,15 @@ from tfdist_ext.launch.plan import (
     check_tasks_of_host,
     job_shape,
 )
-from tfdist_ext.launch.ssh import checks as ssh_checks
+from tfdist_ext.launch.ssh import detached
 from tfdist_ext.launch.ssh import request as ssh_request
 from tfdist_ext.launch.ssh.hosts import worker_slots
 from tfdist_ext.launch.ssh.job import SshJob
 from tfdist_ext.launch.supervision.decisions import Rules
 from tfdist_ext.launch.supervision.elastic_decisions import WorkerRange
-from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS, ElasticSupervisor, Hosts
+from tfdist_ext.launch.supervision.elastic_supervisor import DEFAULT_MAX_RESTARTS
 from tfdist_ext.launch.supervision.output import say
 from tfdist_ext.launch.supervision.restarts import RestartRules
-from tfdist_ext.launch.supervision.supervisor import StartTask, Supervisor
 from tfdist_ext.launch.tuning import settings_file
 from tfdist_ext.launch.tuning.settings import Settings
 from tfdist_ext.launch.tuning.settings_file import Tuned
@@ -120,94 +116,53 @@ def launch(
             check_tasks_of_host(shape.num_tasks)
         tuned = _for_hosts(tuned, shape, slots) if tuned else None
         rules, restart_rules = _rules(arguments, bounds)
-        log_dir, report_dir = _made(arguments.log_dir), _made(arguments.report)
+        log_dir, report_dir = (_made(arguments, path) for path in (arguments.log_dir, arguments.report))
         variables = {**_variables(arguments, report_dir), **variables}
         if (slots is None or not command) and (problem := problem_with(command)):
             raise ValueError(problem)
+        supervision = Supervision(
+            shape=shape, bounds=bounds, rules=rules, restart_rules=restart_rules, log_dir=log_dir,
+            report_dir=report_dir, as_one_process=as_one_process,
+        )  # fmt: skip
         if slots is None:
-            settings = _settings(tuned, shape) if tuned else None
+            job: Job = _local_job(arguments, command, variables, supervision, tuned)
         else:
             request = ssh_request.from_flags(arguments, slots, command, variables, script=script, tuned=tuned)
-            job = SshJob(request, shape, secret_of_job(), bounds.min_workers if bounds else None)
+            job = SshJob(request, shape, secret_of_job(), supervision.min_workers)
     except (ValueError, OSError) as error:
         parser.error(str(error))
-    supervision = _Supervision(shape, bounds, rules, restart_rules, log_dir, as_one_process)
-    if slots is not None:
-        return _run_on_hosts(job, supervision, report_dir)
-    local = LocalJob(
-        {**environment_lib.inherited(), **variables}, secret_of_job(), num_threads=arguments.threads,
-        settings=settings, announce=(lambda text: None) if as_one_process else say,
-    )  # fmt: skip
-    uses_mpi = arguments.mpi or _has_tuned_mpi(settings, bounds)
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+    if arguments.detach and isinstance(job, SshJob):
+        return detached.start(job, supervision)
     try:
-        mpi = LocalMpi(command, local.plan, shape) if uses_mpi else None
-    except ValueError as error:
-        parser.error(str(error))
-    if as_one_process:  # The tasks print nothing until they have imported TensorFlow.
-        servers = f" and {shape.num_ps} parameter server{'s' * (shape.num_ps > 1)}" if shape.num_ps else ""
-        num_workers = shape.num_workers if shape.num_ps else shape.num_trainers
-        say(f"starting {num_workers} worker{'s' * (num_workers > 1)}{servers}")
-    started, plan = (mpi.command, mpi.plan) if mpi else (command, local.plan)
-    try:
-        with mpi or contextlib.nullcontext(), contextlib.ExitStack() as stack:
-            hosts = None
-            if bounds is not None:
-                folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="tfdist_ext-"))
-                hosts = LocalHosts(plan, pathlib.Path(folder))
-            code = supervision.run(started, functools.partial(plan, shape), hosts, local.cpus_of)
+        return supervision.run(job)
     except OSError as error:
         say(f"cannot start {command[0]!r}: {error}")
         return 126
-    if report_dir is not None:
-        _report(report_dir)
-    return code
 
 
-@dataclasses.dataclass(frozen=True)
-class _Supervision:
-    """The arguments of the supervisor that do not depend on where the tasks run."""
-
-    shape: JobShape
-    bounds: WorkerRange | None
-    rules: Rules
-    restart_rules: RestartRules
-    log_dir: pathlib.Path | None
-    as_one_process: bool
-
-    def run(
-        self,
-        command: Sequence[str] | StartTask,
-        plan: Callable[[int], Mapping[Task, Mapping[str, str]]],
-        hosts: Hosts | None,
-        cpus_of: Callable[[Task], Collection[int] | None] = lambda task: None,
-    ) -> int:
-        if self.bounds is None or hosts is None:
-            return Supervisor(
-                command, plan, rules=self.rules, restart_rules=self.restart_rules, log_dir=self.log_dir,
-                cpus_of=cpus_of, as_one_process=self.as_one_process,
-            ).run()  # fmt: skip
-        return ElasticSupervisor(
-            command, hosts, shape=self.shape, bounds=self.bounds, rules=self.rules, restart_rules=self.restart_rules,
-            log_dir=self.log_dir, cpus_of=cpus_of, as_one_process=self.as_one_process,
-        ).run()  # fmt: skip
-
-
-def _run_on_hosts(job: SshJob, supervision: _Supervision, report_dir: pathlib.Path | None) -> int:
-    try:
-        with job:
-            if problems := job.check():
-                for line in ssh_checks.table(problems, job.num_hosts):
-                    say(line)
-                return ssh_checks.exit_code(problems)
-            code = supervision.run(job, job.plan, job)
-    except KeyboardInterrupt:
-        return 128 + signal.SIGINT
-    if report_dir is not None:
-        _report(report_dir)
-    # The output of a failed job ends with the cause.
-    if code in (0, 128 + signal.SIGINT, 128 + signal.SIGTERM):
-        say(f"the results are in {job.results()}")
-    return code
+def _local_job(
+    arguments: argparse.Namespace,
+    command: list[str],
+    variables: Mapping[str, str],
+    supervision: Supervision,
+    tuned: Tuned | None,
+) -> LocalHosts:
+    shape, is_quiet = supervision.shape, supervision.as_one_process
+    settings = _settings(tuned, shape) if tuned else None
+    local = LocalJob(
+        {**environment_lib.inherited(), **variables}, secret_of_job(), num_threads=arguments.threads,
+        settings=settings, announce=(lambda text: None) if is_quiet else say,
+    )  # fmt: skip
+    job = LocalHosts(
+        command, local, shape, uses_mpi=arguments.mpi or _has_tuned_mpi(settings, supervision.bounds)
+    )
+    if is_quiet:  # The tasks print nothing until they have imported TensorFlow.
+        servers = f" and {shape.num_ps} parameter server{'s' * (shape.num_ps > 1)}" if shape.num_ps else ""
+        num_workers = shape.num_workers if shape.num_ps else shape.num_trainers
+        say(f"starting {num_workers} worker{'s' * (num_workers > 1)}{servers}")
+    return job
 
 
 def _reject_copies() -> None:
@@ -330,14 +285,6 @@ def secret_of_job() -> str:
     return environment_lib.cluster_secret() or secrets.token_hex(32)
 
 
-def _report(directory: pathlib.Path) -> None:
-    try:
-        for line in report.write(str(directory)).splitlines():
-            say(line)
-    except OSError as error:
-        say(f"no report: {error}")
-
-
 def _split(argv: list[str]) -> tuple[list[str], list[str]]:
     """Parts our flags from the command, so that flags of the script are never taken for ours."""
     if "--" not in argv:
@@ -357,11 +304,10 @@ def problem_with(command: list[str], program: str = "tfdist-ext run") -> str | N
     return f"the program {command[0]!r} was not found. Is it installed, and on the PATH?"
 
 
-def _made(log_dir: str | None) -> pathlib.Path | None:
-    if log_dir is None:
-        return None
-    path = pathlib.Path(log_dir)
-    path.mkdir(parents=True, exist_ok=True)
+def _made(arguments: argparse.Namespace, folder: str | None) -> pathlib.Path | None:
+    path = ssh_request.output_folder(arguments, folder)
+    if path is not None and not arguments.detach:
+        path.mkdir(parents=True, exist_ok=True)
     return path
 
 

@@ -31,6 +31,7 @@ from tfdist_ext.launch.defaults import given
 from tfdist_ext.launch.forks.servers import TASK_ARGUMENTS
 from tfdist_ext.launch.ssh import request as ssh_request
 from tfdist_ext.launch.supervision.output import say
+from tfdist_ext.scripts import modules
 from tfdist_ext.scripts.output import show_once
 from tfdist_ext.scripts.request import Request
 from tfdist_ext.scripts.source import Script
@@ -43,6 +44,7 @@ other workers repeat it. Under TF_CONFIG, srun or mpirun, this command is one ta
   tfdist-ext train train.py --epochs 3
   tfdist-ext train --workers 4 --checkpoints run-1 --max-restarts 3 train.py
   tfdist-ext train --hosts one,two:4 --copy train.py
+  tfdist-ext train --hosts one,two --copy --include data --detach -m package.train
   tfdist-ext train --workers 4 --ps 2 --update-policy bounded-staleness:8 train.py
   tfdist-ext manifest slurm --workers 8 -- tfdist-ext train --checkpoints /shared/run-1 train.py
 """
@@ -72,7 +74,7 @@ def main(argv: Sequence[str]) -> int:
     if arguments.command[:1] == ["--"]:
         del arguments.command[0]
     try:
-        script = _read(parser, arguments.command)
+        script = _read(parser, arguments)
     except SyntaxError as error:
         traceback.print_exception(error, limit=0)
         return 1
@@ -92,8 +94,8 @@ def main(argv: Sequence[str]) -> int:
     return _run_task(parser, arguments, script)
 
 
-def _read(parser: argparse.ArgumentParser, command: Sequence[str]) -> Script:
-    if not command:
+def _read(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> Script:
+    if not (command := arguments.command):
         parser.error("no script to run. Example: tfdist-ext train --workers 2 train.py --epochs 3")
     path = command[0]
     if pathlib.Path(path).name.rstrip("0123456789.") == "python":
@@ -103,7 +105,12 @@ def _read(parser: argparse.ArgumentParser, command: Sequence[str]) -> Script:
     if path.endswith(".ipynb"):
         parser.error(f"{path} is a notebook. Convert it first: jupyter nbconvert --to script {path}")
     try:
-        return Script.read(path)
+        if not arguments.module:
+            return Script.read(path)
+        # A snapshot's packages need not be installed.
+        return Script.read(modules.find(path, ["src"] * arguments.copy), path)
+    except ValueError as error:
+        parser.error(str(error))
     except OSError as error:
         parser.error(f"cannot open {path!r}: {error.strerror}")
 
@@ -149,7 +156,9 @@ def _start_tasks(
     can_restart = arguments.max_restarts > 0 or arguments.elastic or arguments.ps
     forks = "1" if can_restart and not arguments.no_tpu else "0"  # That flag must act before the import.
     variables[environment.FORK_TASKS] = environment.variable(environment.FORK_TASKS) or forks
-    code = run.launch(parser, arguments, command, variables, as_one_process=True, script=script.path)
+    code = run.launch(
+        parser, arguments, command, variables, as_one_process=True, script=script.module or script.path
+    )
     if code in installation.CRASH_CODES and not has_hosts and (problem := installation.import_problem()):
         say(problem)
     return code
@@ -271,7 +280,7 @@ def _default_seed(cluster: ClusterSpecification) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tfdist-ext train",
-        usage="tfdist-ext train [flags] SCRIPT [ARGUMENTS]",
+        usage="tfdist-ext train [flags] (SCRIPT | -m MODULE) [ARGUMENTS]",
         description="Runs a Keras script that was written for one process on several workers, without changes.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,

@@ -16,6 +16,9 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     """Adds the flags, and the script with its arguments."""
     add = parser.add_argument_group("script options").add_argument
     add(
+        "-m", dest="module", action="store_true", help="run a module instead of a script, as `python -m` does"
+    )
+    add(
         "--seed",
         type=seed,
         metavar="N",

@@ -78,9 +78,7 @@ def main(argv: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     if problems:
-        for line in ssh_checks.table(problems, trials.num_hosts):
-            say(line)
-        return ssh_checks.exit_code(problems)
+        return ssh_checks.report(problems, trials.num_hosts)
     host = hosts.host if hosts else this_host()
     search = Search(
         trials.run, time.monotonic, host, max_seconds=arguments.max_seconds,

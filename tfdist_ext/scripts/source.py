@@ -1,4 +1,4 @@
-"""Reads a script, and runs it as `python script.py` does."""
+"""Reads a script, and runs it as `python script.py` or `python -m module` does."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import ast
 import builtins
 import dataclasses
 import importlib.machinery
+import importlib.util
 import os
 import sys
 import types
@@ -27,20 +28,24 @@ class Script:
         code: Its code.
         strategies: The names of the strategies that it may create.
         tree: Its syntax tree.
+        module: Its name, if it runs as with `python -m`.
     """
 
     path: str
     code: types.CodeType
     strategies: frozenset[str]
     tree: ast.Module
+    module: str | None = None
 
     @classmethod
-    def read(cls, path: str) -> Script:
+    def read(cls, path: str, module: str | None = None) -> Script:
         """Compiles a file; raises `OSError` or `SyntaxError` as Python would."""
         absolute = os.path.join(os.getcwd(), path)
         with open(absolute, "rb") as file:
             tree = ast.parse(file.read(), absolute)
-        return cls(path, compile(tree, absolute, "exec", dont_inherit=True), _strategies_in(tree), tree)
+        return cls(
+            path, compile(tree, absolute, "exec", dont_inherit=True), _strategies_in(tree), tree, module
+        )
 
     @property
     def is_for_one_process(self) -> bool:
@@ -95,8 +100,17 @@ class Script:
         vars(main).update(__file__=file, __cached__=None, __loader__=loader, __builtins__=builtins)
         sys.modules["__main__"], sys.argv[:] = main, [self.path, *arguments]
         if not sys.flags.safe_path:
-            sys.path[0] = os.path.dirname(os.path.realpath(file))
+            sys.path[0] = os.getcwd() if self.module else os.path.dirname(os.path.realpath(file))
         try:
+            if self.module is not None:
+                is_package = os.path.basename(file) == "__main__.py" and not self.module.endswith("__main__")
+                main.__spec__ = importlib.util.spec_from_file_location(
+                    self.module + ".__main__" * is_package, file
+                )
+                assert main.__spec__ is not None
+                main.__package__ = main.__spec__.parent
+                if main.__package__:
+                    importlib.import_module(main.__package__)
             exec(self.code, vars(main))
         except BaseException as error:
             assert error.__traceback__ is not None

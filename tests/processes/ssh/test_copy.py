@@ -1,21 +1,33 @@
-"""`--copy`: what is sent, and what an update may change on a host."""
+"""`--copy`: what is sent, what a host keeps, and what comes back. The host's calls run in this process."""
 
+import concurrent.futures
+import json
 import os
+import pathlib
 import shutil
 import subprocess
+import time
 
 import pytest
 
-from tfdist_ext.launch.ssh import copies, snapshot
-from tfdist_ext.launch.ssh.snapshot import Snapshot
+from tfdist_ext.launch.project import old_copies, records, snapshot, sources, state
+from tfdist_ext.launch.project.progress import Progress
+from tfdist_ext.launch.project.snapshot import Snapshot
+from tfdist_ext.launch.ssh import host_files, transfer
+from tfdist_ext.launch.ssh.connection import HostError
 
 pytestmark = [pytest.mark.quick, pytest.mark.skipif(not shutil.which("git"), reason="needs git")]
+
+CHECKPOINT = "run/model-1/checkpoint-0000000005-ab/state"
 
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    (tmp_path / "project").mkdir()
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(host_files, "_BUSY_SECONDS", 0)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)
+    write(tmp_path / "project", {"train.py": "1"})
     return tmp_path / "project"
 
 
@@ -29,101 +41,328 @@ def read(root):
     return {str(path.relative_to(root)): path.read_text() for path in root.rglob("*") if path.is_file()}
 
 
-def send(taken):
-    """Returns the copy, the files that were sent, and the notes."""
-    update = copies.Update("key", taken.entries)
-    for name in update.missing:
-        update.write(name, b"".join(taken.chunks(name)), True, True)
-    return update.root, update.missing, update.finish()
+class Host:
+    """Stands for a `Connection`."""
+
+    def __init__(self):
+        self.files = host_files.HostFiles()
+
+    def call(self, kind, data=None, **arguments):
+        arguments = json.loads(json.dumps(arguments)) | ({} if data is None else {"data": data})
+        try:
+            value = getattr(self.files, kind)(**arguments)
+        except (OSError, ValueError) as error:
+            raise HostError(str(error)) from None
+        return value if isinstance(value, bytes) else json.loads(json.dumps(value))
+
+    def ask(self, *call, **arguments):
+        (reply := concurrent.futures.Future()).set_result(self.call(*call, **arguments))
+        return reply
+
+
+class Job(Host):
+    """A job that is ready to start in `directory`."""
+
+    def __init__(
+        self, taken, checkpoints=None, *, name="project", command="train.py", is_given=False, **flags
+    ):
+        super().__init__()
+        self.taken = taken if isinstance(taken, Snapshot) else Snapshot(taken, outputs=["run"], **flags)
+        self.id = records.new_id()
+        record = records.Record(
+            id=self.id, started=time.time(), command=command, hosts=["one"], project=name, checkpoints=checkpoints,
+            snapshot=self.taken.digest, is_detached=False,
+        )  # fmt: skip
+        self.call("open_job", record=vars(record), host="one")
+        try:
+            self.sent = transfer.send(self, self.taken, Progress(""))
+            placed = self.call(
+                "check_out", at_home=self.taken.results, origin=old_copies.key_of(self.taken.root),
+                is_project_given=is_given, links=self.taken.links, shared_root=None,
+            )  # fmt: skip
+        except HostError:
+            self.end(None)
+            raise
+        self.directory, self.notes = pathlib.Path(placed["directory"]), placed["notes"]
+
+    def writes(self, files):
+        write(self.directory, files)
+        return self
+
+    def end(self, code=0):
+        if code is not None:
+            self.call("end_job", code=code, leader="one")
+        self.files.job._held.close()
+        return self
+
+    def fetch(self, root=None, **options):
+        return transfer.fetch({"one": Host()}, self.id, root or self.taken.root, **options)
 
 
 @pytest.mark.parametrize("repository", [None, ".", "..", "sub"])
 def test_ignored_files_and_environments_are_not_sent(project, repository):
-    sent = {".gitignore": "data/\n*.env\n", "a b.py": "1", "sub/.gitignore": "big", "sub/m.py": "2"}
-    others = ["data/x", "out/a.env", "sub/big", "venv/pyvenv.cfg", "__pycache__/a.pyc", "logs/worker-0.log"]
+    sent = {".gitignore": "data/\n*.env\n", "train.py": "1", "sub/.gitignore": "*.big", "sub/a b.py": "2"}
+    others = ["data/x", "out/a.env", "sub/a.big", "venv/pyvenv.cfg", "__pycache__/a.pyc", "run/seed.json"]
     write(project, sent | dict.fromkeys(others, ""))
     os.mkfifo(project / "pipe")
     if repository:
         subprocess.run(["git", "init", "-q", project / repository], check=True)
-    copy, _, _ = send(Snapshot.of(project, [project / "logs"]))
-    assert read(copy) == sent
-    assert (copy / "out").is_dir() and not (copy / "data").exists()
-    assert copy.stat().st_mode & 0o077 == 0
+    job = Job(project)
+    assert read(job.directory) == sent and (job.directory / "out").is_dir()
+    assert job.taken.left_out == ["data/", "out/a.env", "sub/a.big"]
+    assert state.path().stat().st_mode & 0o077 == 0
 
 
-def test_a_directory_that_its_repository_ignores_is_still_sent(project):
-    write(project.parent, {".gitignore": "*", "project/train.py": "1"})
-    subprocess.run(["git", "init", "-q", project.parent], check=True)
-    assert list(Snapshot.of(project).entries) == ["train.py"]
+@pytest.mark.parametrize("rule", ["my [own]/", "/deep/", "deep/*/"])
+def test_the_rules_of_a_repository_apply_in_a_directory_that_it_ignores(project, rule):
+    inner = project / "deep/my [own]"
+    write(project, {".gitignore": ".env\n" + rule.replace("[", r"\["), "deep/my [own]/train.py": ""})
+    write(inner, {".env": ""})
+    subprocess.run(["git", "init", "-q", project], check=True)
+    assert list(Snapshot(inner).entries) == ["train.py"]
+    assert list(Snapshot(inner, [".env"]).entries) == [".env", "train.py"]
+    write(project, {".gitignore": "*"})
+    with pytest.raises(ValueError, match="Git ignores everything .* `git init`"):
+        Snapshot(inner)
 
 
 def test_without_git_ignored_files_are_not_sent_by_accident(project, monkeypatch):
     write(project, {"sub/.gitignore": "secret", "sub/secret": ""})
     monkeypatch.setenv("PATH", "")
     with pytest.raises(ValueError, match="Install git"):
-        Snapshot.of(project)
+        Snapshot(project)
 
 
-def test_only_changes_are_sent_and_results_stay(project):
-    write(project, {"train.py": "1", "same.py": "", "old/m.py": "", "run.sh": "", "file": ""})
-    copy, sent, _ = send(Snapshot.of(project))
-    assert len(sent) == 5
-    write(copy, {"model.keras": "result", "old/__pycache__/m.pyc": ""})
-    shutil.rmtree(project / "old")
-    (project / "file").unlink()
-    (project / "run.sh").chmod(0o755)
-    write(project, {"train.py": "2", "file/inner": ""})
-    assert send(Snapshot.of(project))[1:] == (["file/inner", "train.py"], [])
-    assert read(copy) == read(project) | {"model.keras": "result"}
-    assert os.access(copy / "run.sh", os.X_OK)
+@pytest.mark.parametrize(
+    ("tracked", "ignored", "fix"),
+    [
+        ("data/sample.csv", "data/part-1.csv", "data"),
+        ("data/cats/1.jpg", "data/dogs/1.jpg", "data"),
+        ("data/a.tfrecord-0-of-2", "data/a.tfrecord-1-of-2", "data"),
+        ("sample.csv", "rest.csv", "*.csv"),
+        ("config.json", "metrics.json", None),
+        ("data/README.md", "data/part-1.csv", None),
+        ("configs/a.yaml", "configs/local.yaml", None),
+        ("data/a.csv", "logs/a.csv", None),
+    ],
+)
+def test_a_job_does_not_get_part_of_a_folder(project, tracked, ignored, fix):
+    rule = os.path.dirname(ignored) if "dogs" in ignored or "logs" in ignored else ignored
+    write(project, {".gitignore": rule, tracked: "", ignored: ""})
+    if fix is not None:
+        with pytest.raises(ValueError, match="only part of") as raised:
+            Snapshot(project)
+        assert f"--include {fix} " in str(raised.value).replace("'", "")
+        assert {tracked, ignored} <= Snapshot(project, [fix]).entries.keys()
+    assert ignored not in Snapshot(project, excludes=[rule] * bool(fix)).entries
 
 
-def test_no_file_that_was_written_on_the_host_is_lost(project):
-    write(project, dict.fromkeys(["kept", "both", "deleted", "folder/a"], "sent"))
-    copy, _, _ = send(Snapshot.of(project))
-    write(copy, dict.fromkeys(["kept", "both", "deleted", "new", "folder/b"], "host"))
-    write(project, {"both": "launcher", "new": "launcher"})
-    (project / "deleted").unlink()
-    shutil.rmtree(project / "folder")
-    _, _, (kept, moved) = send(Snapshot.of(project))
-    assert read(copy) == {"kept": "host", "both": "launcher", "new": "launcher"}
-    assert kept == "kept its own version of kept"
-    backup = read(copy / moved.rpartition(" to ")[2])
-    assert backup == {**dict.fromkeys(["both", "deleted", "new", "folder/b"], "host"), "folder/a": "sent"}
+def test_included_data_has_no_size_limit_and_is_sent_once(project, tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshot, "MAX_BYTES", 100)
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    large = "x" * 3_000_000
+    write(
+        tmp_path,
+        {"disk/train/a": large, "disk/train/empty": "", "disk/private": "", "project/big": "y" * 101},
+    )
+    (project / "data").symlink_to(tmp_path / "disk")
+    with pytest.raises(ValueError, match=r"at most 0 MiB .* big .* --include"):
+        Snapshot(project)
+    flags = {"includes": ["./data/train/"], "excludes": ["big"]}
+    first, second = Job(project, "a", **flags), Job(project, "b", **flags)
+    assert read(second.directory) == {"train.py": "1", "data/train/a": large, "data/train/empty": ""}
+    assert (first.sent, second.sent) == ("3 files (2.86 MiB)", None)
+    shared = [(job.directory / "data/train/a").stat() for job in (first, second)]
+    assert os.path.samestat(*shared) and shared[0].st_mode & 0o222 == 0
+    for path, message in [("../disk", "inside"), (".", "inside"), ("typo", "no such file")]:
+        with pytest.raises(ValueError, match=message):
+            Snapshot(project, [path])
 
 
-def test_links_stay_links_and_nothing_is_written_through_one(project, tmp_path):
-    write(tmp_path, {"outside/a": "theirs", "outside/b": "", "project/data/a": "ours", "project/data/b": ""})
+def test_a_link_keeps_its_target_and_must_not_dangle(project, tmp_path):
+    write(tmp_path, {"disk/a": "", "project/data/a": "ours"})
+    (tmp_path / "alias").symlink_to("disk")
     (project / "inner").symlink_to(project / "data/a")
-    (project / "outer").symlink_to("../outside")
-    copy, _, _ = send(Snapshot.of(project))
-    assert [os.readlink(copy / name) for name in ("inner", "outer")] == ["data/a", str(tmp_path / "outside")]
-    shutil.rmtree(copy / "data")
-    (copy / "data").symlink_to(tmp_path / "outside")
-    (project / "data/b").unlink()
-    send(Snapshot.of(project))
-    assert read(tmp_path / "outside") == {"a": "theirs", "b": ""}
-    assert (copy / "inner").read_text() == "ours"
+    (project / "outer").symlink_to("../alias")
+    job = Job(project).end()
+    assert [os.readlink(job.directory / name) for name in ("inner", "outer")] == [
+        "data/a",
+        str(tmp_path / "alias"),
+    ]
+    (tmp_path / "alias").unlink()
+    with pytest.raises(HostError, match="to which outer links. Pass --include outer"):
+        Job(job.taken)
 
 
-def test_a_log_may_grow_during_the_copy_but_an_edit_is_an_error(project):
-    write(project, {"nohup.out": "a", "train.py": "1"})
-    taken = Snapshot.of(project)
-    write(project, {"nohup.out": "ab"})
-    copy, _, _ = send(taken)
-    assert read(copy)["nohup.out"] == "a"
-    shutil.rmtree(copy)
+def test_a_replaced_host_gets_the_files_as_they_were(project):
+    write(project, {"data/a": "a"})
+    taken = Snapshot(project, ["data"])
     write(project, {"train.py": "2"})
-    with pytest.raises(OSError, match=r"train\.py has changed"):
-        send(taken)
+    assert read(Job(taken).directory) == {"train.py": "1", "data/a": "a"}
+    shutil.rmtree(state.path())
+    write(project, {"data/a": "2"})
+    with pytest.raises(HostError, match="data/a has changed"):
+        Job(taken)
 
 
-def test_a_large_directory_is_refused(project, monkeypatch):
-    write(project, {"data/x": "", "train.py": ""})
-    os.truncate(project / "data/x", snapshot.MAX_BYTES + 2**20)
-    with pytest.raises(ValueError, match=r"at most 512 MiB .* data \(513 MiB\)"):
-        Snapshot.of(project)
-    os.truncate(project / "data/x", 0)
-    monkeypatch.setattr(snapshot, "MAX_FILES", 2)
-    with pytest.raises(ValueError, match=r"data \(2 files\)"):
-        Snapshot.of(project)
+def test_only_changes_are_sent_and_nothing_is_written_through_a_link(project, tmp_path):
+    write(project, {"old/m.py": "m", "run.sh": "r", "file": "f", "data/a": "a", "data/b": "b"})
+    write(tmp_path, {"outside/a": "theirs", "outside/b": "b"})
+    job = Job(project).writes({"old/__pycache__/m.pyc": ""}).end()
+    shutil.rmtree(job.directory / "data")
+    (job.directory / "data").symlink_to(tmp_path / "outside")
+    shutil.rmtree(project / "old")
+    for name in ("file", "data/b"):
+        (project / name).unlink()
+    (project / "run.sh").chmod(0o755)
+    write(project, {"train.py": "2", "file/inner": "i"})
+    job = Job(project)
+    assert job.sent == "2 files (2 B)" and read(job.directory) == read(project)
+    assert os.access(job.directory / "run.sh", os.X_OK) and not (job.directory / "old").exists()
+    assert read(tmp_path / "outside") == {"a": "theirs", "b": "b"}
+
+
+def test_results_come_home_without_the_checkpoints(project):
+    write(project, {"model": "old", "notes": "old", "input": "old"})
+    saved = {CHECKPOINT: "", "run/seed.json": "", "run/model-1/model.json": "", "run/.run": ""}
+    results = {"model": "new", "logs/a": "x" * 2_500_000, "run/model.keras": "", "model.json": "{}"}
+    job = Job(project, "run").writes(results | saved).end()
+    (job.directory / "latest").symlink_to(job.directory / "logs")
+    (job.directory / "input").unlink()
+    write(project, {"notes": "edited"})
+    arrived, (note,) = job.fetch()
+    assert read(project) == {"train.py": "1", "notes": "edited", "input": "old", **results}
+    assert arrived == "fetched 5 files (2.38 MiB): latest, logs/, model, model.json, run/"
+    assert os.readlink(project / "latest") == "logs" and "removed input on its host, but not here" in note
+    assert job.fetch()[0] is None
+    job.fetch(with_checkpoints=True)
+    assert saved.items() <= read(project).items()
+
+
+def test_a_file_that_the_job_has_not_seen_is_never_overwritten(project):
+    write(
+        project,
+        {".gitignore": "all.csv", "all.csv": "100 rows", "export/graph": "old", "export/weights": "old"},
+    )
+    results = {"all.csv": "1 row", "export/graph": "job", "export/weights": "job"}
+    job = Job(project).writes({**results, "free": "job"}).end()
+    write(project, {"export/graph": "mine"})
+    before, (_, (note,)) = read(project), job.fetch()
+    aside = {f"results-{job.id}/{name}": text for name, text in (results | {".gitignore": "*\n"}).items()}
+    assert read(project) == before | aside | {"free": "job"}
+    assert "did not overwrite all.csv, export/graph" in note
+    write(project, {f"results-{job.id}/all.csv": "annotated"})
+    job.fetch()
+    assert [path.read_text() for path in sorted(project.glob("results-*/all.csv"))] == ["annotated", "1 row"]
+
+
+def test_jobs_at_the_same_time_keep_their_own_code_and_results(project):
+    first = Job(project, command="a")
+    write(project, {"train.py": "2"})
+    second = Job(project, command="b")
+    assert "separate directory" in second.notes[0]
+    for job, text in ((first, "1"), (second, "2")):
+        assert (job.directory / "train.py").read_text() == text
+        job.writes({"model": text}).end().fetch()
+    assert [(project / name).read_text() for name in ("model", f"results-{second.id}/model")] == ["1", "2"]
+    assert Job(project, command="b").directory == second.directory
+    running = Job(project, "run")
+    with pytest.raises(HostError, match=f"runs job {running.id} with the same --checkpoints"):
+        Job(project, "run")
+
+
+def test_a_later_job_finds_what_earlier_ones_have_left_unless_the_user_has_deleted_it(project):
+    write(project, {"log": "a"})
+    killed = Job(project).writes({"log": "ab", "saved/1": "", "cache/x": ""}).end(None)
+    job = Job(project).writes({"saved/2": ""}).end()
+    assert read(job.directory) == {"train.py": "1", "log": "ab", "saved/1": "", "saved/2": "", "cache/x": ""}
+    job.fetch()
+    assert read(project) == read(job.directory)
+    write(project, {".gitignore": "saved\ncache"})
+    job = Job(project).writes({"saved/3": "", "log": "abc"}).end()
+    assert len(os.listdir(job.directory / "saved")) == 3
+    shutil.rmtree(project / "saved")
+    assert read(Job(project).directory) == read(project)
+    # Both jobs whose files were not fetched still have them.
+    for old, expected in (
+        (killed, {"log": "ab", "saved/1": "", "cache/x": ""}),
+        (job, {"log": "abc", "saved/3": ""}),
+    ):
+        (folder := project.parent / old.id).mkdir()
+        old.fetch(folder)
+        assert read(folder) == expected
+
+
+def test_a_result_that_a_later_job_removes_is_removed_here_too(project):
+    Job(project).writes({"out/part-0": "a", "out/part-1": "b"}).end().fetch()
+    job = Job(project).writes({"out/part-0": "ab"}).end()
+    (job.directory / "out/part-1").unlink()
+    job.fetch()
+    assert read(project / "out") == {"part-0": "ab"}
+
+
+def test_other_hosts_add_only_the_files_that_the_leader_lacks():
+    offered = {
+        "one": ["model", "20270109-120000/log", "rows-0"],
+        "two": ["model", "20270109-120001/log", "rows-1"],
+    }
+    chosen = transfer.choose({host: dict.fromkeys(names) for host, names in offered.items()})
+    assert (list(chosen["one"]), list(chosen["two"])) == (offered["one"], ["rows-1"])
+
+
+def test_a_run_of_a_moved_project_is_not_started_over(project):
+    first = Job(project, "run", name="code/project").writes({CHECKPOINT: ""}).end()
+    with pytest.raises(HostError, match="--project code/project to continue"):
+        Job(project, "run", name="moved/project")
+    assert not (Job(project, "run", name="moved/project", is_given=True).directory / "run").exists()
+    assert Job(project, "run", name="code/project", is_given=True).directory == first.directory
+
+
+def test_removing_a_job_frees_what_no_other_needs(project):
+    write(project, {"data": "shared"})
+    kept = Job(project, "other").end()
+    write(project, {"train.py": "2"})
+    job = Job(project, "run").writes({CHECKPOINT: "", "model": ""})
+    with pytest.raises(HostError, match="Stop it"):
+        Host().call("remove_job", job=job.id, is_trial=False)
+    losses = Host().call("remove_job", job=job.end().id, is_trial=True)
+    assert losses == ["the checkpoints of its run", "files that were not fetched (model)"]
+    Host().call("remove_job", job=job.id, is_trial=False)
+    assert [one["record"]["id"] for one in Host().call("list_jobs")] == [kept.id]
+    assert not job.directory.exists() and len(read(state.path("files"))) == 3
+    with pytest.raises(HostError, match="not the ID"):
+        Host().call("remove_job", job="../runs", is_trial=False)
+
+
+def test_a_run_of_0_6_0_is_found_once_from_any_launcher(project, tmp_path):
+    golden = pathlib.Path(__file__).parents[2] / "compatibility/golden/0.6.0/copy/copies"
+    copies = shutil.copytree(golden, tmp_path / "cache/tfdist_ext/copies")
+    (old,) = copies.glob("project-????????")
+    shutil.copytree(old, twin := copies / "project-00000000")
+    with pytest.raises(HostError, match="several copies"):
+        Job(project, "run-1")
+    shutil.rmtree(twin)
+    job = Job(project, "run-1").end()
+
+    def contents(root):
+        return {path.relative_to(root): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+
+    assert contents(job.directory) == contents(old) | {pathlib.Path("train.py"): b"1"}
+    assert contents(old) == contents(golden / old.name)
+    Host().call("remove_job", job=job.id, is_trial=False)
+    assert read(Job(project, "run-1").directory) == {"train.py": "1"}
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        ("src/mine/__init__.py", ["src"]),
+        ("mine/__init__.py scripts/train.py", ["."]),
+        ("src/__init__.py src/datasets.py", ["."]),
+        ("pyproject.toml src/single.py", ["src"]),
+        ("mine/__init__.py types.py", []),
+        ("train.py", []),
+    ],
+)
+def test_the_packages_of_a_snapshot(names, expected):
+    assert sources.import_roots(names.split()) == expected

@@ -13,14 +13,14 @@ import pytest
 from tests.processes.launch.test_run import is_running, signals_of_a_terminal  # noqa: F401
 from tests.processes.ssh import jobs
 
-# Like a login, it prints a greeting and drops the caller's variables. A file makes a host refuse one connection.
+# Like a login, it prints a greeting, drops the caller's variables and outlives ssh. A file makes a host refuse once.
 SSH = """#!/bin/sh
 while [ "$1" != -- ]; do shift; done
 home="$(dirname "$0")/$2"
 [ -d "$home" ] || { echo "ssh: connect to host $2 port 22: Connection refused" >&2; exit 255; }
 rm "$home/busy" 2> /dev/null && { echo "kex_exchange_identification: Connection closed" >&2; exit 255; }
 cd "$home" && echo "Welcome to $2"
-exec env -i HOME="$home" TMPDIR="$home" PATH=/usr/bin:/bin PYTHONPATH="$PYTHONPATH" sh -c "$3"
+exec env -i HOME="$home" TMPDIR="$home" PATH=/usr/bin:/bin PYTHONPATH="$PYTHONPATH" setsid -w sh -c "$3"
 """
 # `train` without its import of TensorFlow.
 AS_ONE_PROCESS = """
@@ -37,6 +37,7 @@ def use_local_hosts(tmp_path, monkeypatch):
         (tmp_path / "hosts" / name).mkdir(parents=True)
     (tmp_path / "hosts/ssh").write_text(SSH)
     (tmp_path / "hosts/ssh").chmod(0o755)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "hosts/desk"))
     monkeypatch.setenv("PATH", f"{tmp_path / 'hosts'}{os.pathsep}{os.environ['PATH']}")
 
 
@@ -207,7 +208,7 @@ def test_a_reader_that_leaves_ends_the_job(start):
 
 
 @pytest.mark.full
-def test_this_machine_needs_no_ssh_and_no_copy(start, tmp_path):
-    job = start("print(os.getcwd())", "--hosts", "localhost:2", "--copy").wait()
+@pytest.mark.parametrize("name", ["localhost", "127.0.0.1"])
+def test_this_machine_needs_no_ssh(start, tmp_path, name):
+    job = start("print(os.getcwd())", "--hosts", f"{name}:2").wait()
     assert job.text.count(f"] {tmp_path}") == 2
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["hosts", "task.py"]

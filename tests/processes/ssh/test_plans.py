@@ -5,14 +5,30 @@ import pytest
 import tfdist_ext
 from tfdist_ext.launch import run
 from tfdist_ext.launch.plan import JobShape
-from tfdist_ext.launch.ssh import checks, connection, hosts, network, sources
+from tfdist_ext.launch.project import sources
+from tfdist_ext.launch.ssh import checks, connection, hosts, login, network
 
 pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize(
     "text",
-    ["", "one,,two", "one:x", "one:-1", "fd00::1", "-oProxyCommand=x", "a b", "$(x)", "one:0", "one:2222"],
+    [
+        "",
+        "one,,two",
+        "one:x",
+        "one:-1",
+        "fd00::1",
+        "-oProxyCommand=x",
+        "a b",
+        "$(x)",
+        "one:0",
+        "one:2222",
+        "one:22",
+        "a[3-1]",
+        "a[x]",
+        "a[1-9999][1-9]",
+    ],
 )
 def test_invalid_host_lists(text):
     with pytest.raises(ValueError, match="--hosts"):
@@ -24,6 +40,7 @@ def test_host_files_of_horovod_and_mpi():
         "# Rack 1\r\nme@one slots=2 max_slots=4\r\n\r\ntwo\tslots = 3 # new\r\nfd00::1\r\nfour:2\r\nfour\r\n"
     )
     assert hosts.parse_file(text, "f") == {"me@one": 2, "two": 3, "fd00::1": 1, "four": 3}
+    assert hosts.parse_file("me@n[08-09].a slots=22", "f") == {"me@n08.a": 22, "me@n09.a": 22}
     with pytest.raises(ValueError, match="f, line 2: expected `NAME slots=N`; received 'two 4'"):
         hosts.parse_file("one\ntwo 4", "f")
 
@@ -51,6 +68,8 @@ def test_placement(shape, expected):
         ("--copy", "--copy needs --hosts"),
         ("--hosts a --hostfile f", "either --hosts or --hostfile"),
         ("--hostfile missing", "cannot read --hostfile missing"),
+        ("--detach", "--detach needs --hosts"),
+        ("--hosts a --include data", "--include needs --copy"),
         ("--hosts a --mpi", "use mpirun"),
         ("--hosts a --copy --directory d", "remove --directory"),
         ("--hosts a --env NOT_SET_ANYWHERE", "the variable is not set"),
@@ -94,7 +113,7 @@ def test_a_listener_without_the_token_is_not_the_peer():
     ],
 )
 def test_explanations(code, errors, expected):
-    error = str(connection.explain("one", "/venv/python", code, errors, "no response for 30 s"))
+    error = str(login.explain("one", "/venv/python", code, errors, "no response for 30 s"))
     assert expected in error and "Welcome" not in error
 
 
@@ -111,10 +130,10 @@ def test_versions_are_compared_with_the_launcher_and_with_most_hosts():
 
 def test_the_sources_of_a_script_are_its_local_imports(tmp_path, monkeypatch):
     files = {
-        "src/train.py": "import json, util\ndef f():\n    from models.nets import a",
+        "src/train.py": "import json, util, numpy.random\ndef f():\n    from models.nets import a",
         "src/util.py": "import train\r\n",
         "src/models/__init__.py": "",
-        "src/models/nets/a.py": "from .. import losses\nfrom ..losses import name",
+        "src/models/nets/a.py": "from .. import losses\nfrom ..losses import name\nimport optional",
         "src/models/losses.py": "not Python",
         "src/unused.py": "",
     }
@@ -123,6 +142,6 @@ def test_the_sources_of_a_script_are_its_local_imports(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_bytes(text.encode())
     found = sources.of_script("./src/train.py")
-    assert found.keys() == files.keys() - {"src/unused.py"}
+    assert found.files.keys() == files.keys() - {"src/unused.py"} and found.packages == ["numpy"]
     (tmp_path / "src/util.py").write_text("import train\n")
     assert sources.of_script("src/train.py") == found

@@ -100,7 +100,7 @@ def run_with_replacements(flags, failures):
             for host in hosts:  # The chief first, which would otherwise report a lost copy.
                 lab.kill(host)
             job.close()
-            shutil.rmtree(lab.disk(replaced) / ".cache")
+            shutil.rmtree(lab.disk(replaced) / ".local")
             for host, path in zip(HOSTS, flagged, strict=True):
                 path.unlink(missing_ok=True)
                 lab.boot(host)

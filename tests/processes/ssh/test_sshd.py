@@ -5,6 +5,7 @@ import ipaddress
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -91,7 +92,7 @@ class Site:
         return not any("python" in command[0] or command[0] == "sleep" for command in commands if command)
 
     def copy_on(self, host):
-        (found,) = self.lab.disk(host).glob(".cache/tfdist_ext/copies/*-????????")
+        (found,) = self.lab.disk(host).glob(".local/state/tfdist_ext/runs/*/work/*")
         return found
 
 
@@ -133,10 +134,8 @@ def test_a_script_trains_on_two_hosts_and_equals_one_process(site, one_process):
     job = site.train().wait()
     assert_equal(job, one_process)
     assert job.text.count("Epoch 3/3") == 1
-    place = site.lab.home / site.copy_on("one").relative_to(site.lab.disk("one"))
-    assert job.lines[-1] == f"[tfdist-ext] the results are in one:{place}"
-    assert (site.copy_on("one") / "model.keras").exists()
-    assert os.listdir(site.project) == ["train.py"] and site.is_idle()
+    assert (site.project / "model.keras").read_bytes() == (site.copy_on("one") / "model.keras").read_bytes()
+    assert sorted(os.listdir(site.project)) == ["model.keras", "train.py"] and site.is_idle()
 
 
 @pytest.mark.full
@@ -168,7 +167,7 @@ def test_a_job_resumes_after_a_kill_and_a_second_run_trains_nothing(site, one_pr
     assert "attempt" in job.text and ("lost the connection to two" in job.text) == (victim == "host")
     again = site.train(*flags, arguments=["--pause", tmp_path / "go"]).wait()
     assert_equal(again, one_process)
-    assert "Epoch 1/3" not in again.text and "copied" not in again.text
+    assert "Epoch 1/3" not in again.text
 
 
 @pytest.mark.full
@@ -194,7 +193,7 @@ def test_an_elastic_job_finishes_without_a_lost_host(site, one_process, tmp_path
     site.lab.kill("two")
     (tmp_path / "go").touch()
     assert_equal(job.wait(), one_process)
-    assert "the results are in one:" in job.lines[-1]
+    assert (site.project / "model.keras").exists()
 
 
 @pytest.mark.full
@@ -207,7 +206,7 @@ def test_large_gradients_resume_bit_for_bit_and_survive_a_lost_worker_in_an_elas
     for name, flags, tolerance in (("resumed", resuming, 0), ("elastic", ["--elastic", "3:4"], 1e-6)):
         job = site.train(*hosts, *flags, arguments=["--pause", tmp_path / name])
         job.until("paused")
-        jobs.wait_until(lambda: list(site.copy_on("one").glob("run-1/*/checkpoint")))
+        jobs.wait_until(lambda: list(site.lab.disk("one").glob(".local/**/run-1/*/checkpoint")))
         os.kill(site.tasks("two")[0], signal.SIGKILL)
         (tmp_path / name).touch()
         result = result_of(job.wait())
@@ -216,12 +215,13 @@ def test_large_gradients_resume_bit_for_bit_and_survive_a_lost_worker_in_an_elas
 
 
 @pytest.mark.full
-def test_the_launchers_host_trains_in_its_own_directory_and_a_second_run_resumes(site, one_process):
+def test_the_launchers_host_keeps_the_checkpoints_in_its_directory_and_a_second_run_resumes(
+    site, one_process
+):
     for is_first in (True, False):
         job = site.train("--hosts", "desk,two", "--checkpoints", "run-1").wait()
         assert_equal(job, one_process)
         assert ("Epoch 1/3" in job.text) == is_first
-        assert job.lines[-1].endswith(f"desk:{site.lab.home / PROJECT}")
     assert sorted(os.listdir(site.project)) == ["model.keras", "run-1", "train.py"]
     assert sorted(os.listdir(site.copy_on("two") / "run-1/model-1")) == sorted(
         os.listdir(site.project / "run-1/model-1")
@@ -232,8 +232,11 @@ def test_the_launchers_host_trains_in_its_own_directory_and_a_second_run_resumes
 @pytest.mark.parametrize("command", DOCUMENTED)
 def test_the_commands_of_the_readme_and_the_guide(site, command):
     (site.project / "train.py").write_text(pages.read(pages.ROOT / "README.md").files["train.py"])
+    (site.project / "data").mkdir()
     site.start(*command.split()).wait()
-    assert (site.copy_on("one") / "model.keras").exists()
+    if "--detach" in command:
+        site.start(*re.search(r"(?m)^tfdist-ext jobs follow .*", _PAGES)[0].split()).wait()
+    assert (site.project / "model.keras").exists()
 
 
 @pytest.mark.full
@@ -244,8 +247,6 @@ def test_the_tutorial_on_two_hosts(site):
     ((command, shown),) = [item for item in tutorial.outputs.items() if "--hosts" in item[0]]
     job = site.start(*command.split()).wait()
     assert pages.missing_lines(shown, job.text) == [], job.text
-    (fetch,) = re.findall(r"`(scp [^`]+)`", (pages.ROOT / "docs/guides/clusters/hosts.md").read_text())
-    site.start(*fetch.replace("one:PATH", job.lines[-1].partition(" are in ")[2]).split()).wait()
     assert (site.project / "model.keras").exists()
 
 
@@ -330,3 +331,61 @@ def test_a_new_connection_ends_the_tasks_of_one_that_only_the_launcher_has_lost(
     os.kill(*site.tasks("desk", "two"), signal.SIGKILL)
     job.pids(4)
     assert not any(map(is_running, pids))
+
+
+@pytest.mark.full
+def test_a_run_of_0_6_0_is_continued(site):
+    golden = pages.ROOT / "tests/compatibility/golden/0.6.0/copy"
+    shutil.copytree(golden / "copies", site.lab.disk("one") / ".cache/tfdist_ext/copies")
+    shutil.copytree(
+        golden / "copies/project-bbcec31a",
+        site.lab.disk("desk") / "project",
+        ignore=shutil.ignore_patterns("run-1", "*.csv"),
+    )
+    command = "tfdist-ext train --hosts one --copy --seed 1 --checkpoints run-1 train.py".split()
+    with contextlib.closing(jobs.Job(site.lab.start("desk", command, "project", **jobs.OUTPUT))) as job:
+        assert re.search(r"(?m)^step (\d+)", job.wait().text)[1] == "21"
+    expected = json.loads((golden / "uninterrupted.json").read_text())
+    np.testing.assert_allclose(result_of(job), expected, rtol=0, atol=1e-9)
+    assert len((site.lab.disk("desk") / "project/history.csv").read_text().splitlines()) == 5
+
+
+@pytest.mark.full
+def test_streamed_output_is_complete_on_every_disk(site):
+    (site.project / "train.py").write_text(
+        "import keras, numpy as np\n"
+        "model = keras.Sequential([keras.Input((1,)), keras.layers.Dense(1)])\n"
+        "for _ in range(3):\n"
+        "    rows = len(model.predict(np.ones((6, 1)), verbose=0))\n"
+        "    with open('rows', 'a') as file:\n"
+        "        file.write(str(rows))\n"
+    )
+    site.train().wait()
+    assert [(site.copy_on(host) / "rows").read_text() for host in ("one", "two")] == ["666", "666"]
+
+
+@pytest.mark.full
+def test_settings_for_interactive_sessions_do_not_apply(site):
+    (site.lab.disk("desk") / ".ssh/config").write_text(
+        "ControlMaster auto\nControlPath /run/mux-%h\nRemoteCommand sh -l\n"
+        "LocalForward 6006 localhost:6006\nExitOnForwardFailure yes\n"
+    )
+    first = site.run(jobs.STAYS, "--copy")
+    first.pids(2)
+    second = site.run(jobs.STAYS, "--copy")
+    running = second.pids(2)
+    first.process.send_signal(signal.SIGINT)
+    first.wait(130)
+    assert all(map(is_running, running)) and second.process.poll() is None
+
+
+@pytest.mark.full
+def test_clones_of_one_machine_are_separate_hosts(site):
+    (site.lab.disk("two") / ".boot_id").write_text((site.lab.disk("one") / ".boot_id").read_text())
+    body = """
+        os.readlink = lambda path: "the first namespace"
+        from tfdist_ext.transport import bulk
+        print("host", bulk.BulkLinks().announcement["host"])
+    """
+    job = site.run(body, "--copy", "--hosts", "one,two:2").wait()
+    assert len(set(re.findall(r"\] host (.*)", job.text))) == 2

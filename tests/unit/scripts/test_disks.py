@@ -66,3 +66,20 @@ def test_markers_tell_network_volumes_apart(is_shared, tmp_path):
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         assert list(pool.map(discover, [0, 1])) == [0, 0 if is_shared else 1]
     assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize(("sees_marker", "expected"), [(True, 0), (False, 1)], ids=["containers", "clones"])
+def test_a_marker_tells_clones_from_containers(sees_marker, expected, tmp_path, monkeypatch):
+    monkeypatch.setattr(disks, "describe", lambda: host("a", home=str(tmp_path)))
+    (tmp_path / "marker").touch()
+    of_first = iter(
+        [
+            {**disks.describe(), "network": "other"},
+            str(tmp_path / ("marker" if sees_marker else "gone")),
+            False,
+            {},
+            None,
+        ]
+    )
+    view = disks.Disks.discover(1, lambda own: [next(of_first), own])
+    assert view.first_to_see(f"{tmp_path}/file") == expected

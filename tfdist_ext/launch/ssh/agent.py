@@ -1,9 +1,11 @@
-"""Runs a job's tasks on one host for the launcher, and kills them when the connection to it ends."""
+"""Runs a job's tasks on one host for the launcher, and stops them when the connection to it ends."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.machinery
+import importlib.util
 import os
 import pathlib
 import queue
@@ -19,13 +21,17 @@ from tfdist_ext import builds
 from tfdist_ext.cluster import Task, environment, preflight
 from tfdist_ext.cluster.ports import ReservedPorts
 from tfdist_ext.launch import lone_training, machine
+from tfdist_ext.launch.environments import install
 from tfdist_ext.launch.forks.servers import ForkServers
 from tfdist_ext.launch.local_job import LocalJob
 from tfdist_ext.launch.plan import JobShape
-from tfdist_ext.launch.ssh import copies, network, snapshot, sources
+from tfdist_ext.launch.project import sources
+from tfdist_ext.launch.ssh import network, successors
 from tfdist_ext.launch.ssh.channel import PROTOCOL, Channel, Message
 from tfdist_ext.launch.ssh.forwarding import ForwardedTask, ReportFiles
+from tfdist_ext.launch.ssh.host_files import HostFiles
 from tfdist_ext.launch.supervision.children import Guard
+from tfdist_ext.launch.supervision.decisions import HANGUP_SECONDS
 from tfdist_ext.launch.supervision.task_files import TaskFiles
 from tfdist_ext.launch.tuning import host_gpus, settings_file
 from tfdist_ext.launch.tuning.host import this_host
@@ -37,21 +43,22 @@ _STOP_FILE = "stop"
 
 
 class Agent:
-    """Answers the launcher's calls in order. Each public method, except `serve`, is one of them."""
+    """Answers the launcher's calls in order. Each public method, except `serve`, is one of them; see also `HostFiles`.
 
-    def __init__(self) -> None:
-        # Nothing but the channel may use standard input and output.
-        reader, writer = os.dup(0), os.dup(1)
-        with open(os.devnull, "r+b") as nowhere:
-            os.dup2(nowhere.fileno(), 0)
-            os.dup2(nowhere.fileno(), 1)
+    Args:
+        reader: See `Channel`.
+        writer: See `Channel`.
+    """
+
+    def __init__(self, reader: int, writer: int):
+        self._host_files, self._grace_seconds = HostFiles(), 0.0
         self._calls: queue.SimpleQueue[tuple[Message, bytes] | None] = queue.SimpleQueue()
         self._timeout_seconds = environment.PATIENCE_SECONDS
         self._channel = Channel(
             reader,
             writer,
             on_message=lambda message, payload: self._calls.put((message, payload)),
-            on_end=lambda reason: self._calls.put(None),
+            on_end=lambda reason: self._end(),
             timeout_seconds=lambda: self._timeout_seconds,
         )
         self._folder = pathlib.Path(tempfile.mkdtemp(prefix="tfdist_ext-"))
@@ -63,22 +70,14 @@ class Agent:
 
     def serve(self) -> None:
         """Returns when the connection has ended, or another agent of the job has replaced this one."""
-        methods = (
-            *(self.describe, self.begin_copy, self.write_copy, self.finish_copy, self.enter, self.resources),
-            *(
-                self.listen,
-                self.probe,
-                self.ports,
-                self.start,
-                self.signal,
-                self.give_input,
-                self.close_stream,
-            ),
-            *(self.modes, self.mark_finished, self.send_report),
-        )
-        by_name: dict[str, Callable[..., Any]] = {method.__name__: method for method in methods}
+        methods: list[Callable[..., Any]] = [
+            self.describe, self.installation, self.enter, self.resources, self.listen, self.probe, self.ports,
+            self.start, self.signal, self.give_input, self.close_stream, self.modes, self.mark_finished,
+            self.send_report, self.start_successor, self.start_supervisor, *self._host_files.calls(),
+        ]  # fmt: skip
+        by_name = {method.__name__: method for method in methods}
         for signum in (signal.SIGTERM, signal.SIGHUP):
-            signal.signal(signum, lambda *_: self._calls.put(None))
+            signal.signal(signum, lambda *_: self._end())
         self._channel.open()
         try:
             while not (self._folder / _STOP_FILE).exists():
@@ -86,8 +85,11 @@ class Agent:
                     call = self._calls.get(timeout=_TICK_SECONDS)
                 except queue.Empty:
                     self.send_report()
+                    if (job := self._host_files.job) is not None and job.stop_request.exists():
+                        self._channel.send({"kind": "stop"})
                     continue
                 if call is None:
+                    self._let_tasks_save()
                     return
                 self._answer(by_name[call[0]["kind"]], *call)
         finally:
@@ -97,16 +99,33 @@ class Agent:
             self._guard.close()
             shutil.rmtree(self._folder, ignore_errors=True)
 
+    def _end(self) -> None:
+        # A detached job continues after the agents that have prepared it.
+        if (job := self._host_files.job) is not None and (self._tasks or not job.supervised.exists()):
+            with contextlib.suppress(OSError):
+                job.ending.touch()
+        self._calls.put(None)
+
+    def _let_tasks_save(self) -> None:
+        for task in self._tasks.values():
+            task.send_signal(signal.SIGTERM)
+        deadline = time.monotonic() + max(self._grace_seconds, HANGUP_SECONDS)
+        while time.monotonic() < deadline and not (self._folder / _STOP_FILE).exists():
+            if all(task.has_exited for task in self._tasks.values()):
+                return
+            time.sleep(0.05)
+
     def _answer(self, method: Callable[..., Any], message: Message, payload: bytes) -> None:
-        self._payload = payload
+        reply, data = dict[str, Any](), b""
         try:
-            reply = {"value": method(**message["arguments"])}
+            value = method(**message["arguments"], **({"data": payload} if message.get("has_data") else {}))
+            reply, data = ({}, value) if isinstance(value, bytes) else ({"value": value}, b"")
         except (OSError, ValueError) as error:
             if "number" not in message:
                 raise
             reply = {"error": str(error)}
         if "number" in message:
-            self._channel.send({"kind": "reply", "number": message["number"], **reply})
+            self._channel.send({"kind": "reply", "number": message["number"], **reply}, data)
 
     def describe(
         self, timeout_seconds: float, marker: str | None, replaces: str | None, **newer: Any
@@ -117,33 +136,31 @@ class Agent:
             _stop_agent(pathlib.Path(replaces))
         return {
             "protocols": [PROTOCOL, preflight.PROTOCOL_VERSION],
-            "versions": preflight.versions(),
-            "has_tensorflow": not builds.is_missing(),
+            **self.installation(),
             "python": sys.executable,
             "folder": str(self._folder),
-            "interfaces": network.interfaces(),
             "ssh_address": next(iter((environment.variable("SSH_CONNECTION") or "").split()[2:]), None),
             "sees_marker": marker is not None and os.path.exists(marker),
         }
 
-    def begin_copy(self, key: str, entries: Mapping[str, snapshot.Entry]) -> Message:
-        """Starts to update the copy of the working directory; see `copies.Update`."""
-        self._update = copies.Update(key, entries)
-        return {"root": str(self._update.root), "missing": self._update.missing}
-
-    def write_copy(self, name: str, is_first: bool, is_last: bool) -> None:
-        """Takes the payload as a piece of a file."""
-        self._update.write(name, self._payload, is_first, is_last)
-
-    def finish_copy(self) -> list[str]:
-        """See `copies.Update.finish`."""
-        return self._update.finish()
+    def installation(self) -> Message:
+        """Returns the facts that `HostFiles.install` changes."""
+        is_incomplete = install.is_incomplete()
+        return {
+            "versions": preflight.versions(),
+            "has_tensorflow": not builds.is_missing(),
+            "is_incomplete": is_incomplete,
+            "interfaces": {} if is_incomplete else network.interfaces(),
+        }
 
     def enter(
         self,
         directory: str,
         program: str,
         files: list[str],
+        packages: list[str],
+        import_roots: list[str],
+        grace_seconds: float,
         checkpoints: str | None,
         variables: dict[str, str],
         threads: int | None,
@@ -152,7 +169,7 @@ class Agent:
         watches_lone_training: bool,
         has_report: bool,
     ) -> Message:
-        """Prepares to start tasks in a directory, and returns what this host has of the `program` and the `files`."""
+        """Prepares to start tasks in a directory, and returns what it has of the `program`, `files` and `packages`."""
         directory = os.path.abspath(os.path.expanduser(directory))
         if not os.path.isdir(directory):
             return {"directory": None}
@@ -162,6 +179,12 @@ class Agent:
         inherited["PATH"] = os.pathsep.join(
             [os.path.dirname(sys.executable), inherited.get("PATH", os.defpath)]
         )
+        path = [
+            *map(os.path.abspath, import_roots),
+            *filter(None, inherited.get("PYTHONPATH", "").split(os.pathsep)),
+        ]
+        if import_roots:
+            inherited["PYTHONPATH"] = os.pathsep.join(path)
         if watches_lone_training:
             inherited |= lone_training.variables(inherited)
         if has_report:
@@ -170,12 +193,13 @@ class Agent:
         if tuned is not None and num_workers:
             loaded = settings_file.Tuned(**{**tuned, "settings": Settings(**tuned["settings"])})
             settings, warnings = loaded.on_this_host(num_workers)
-        self._inherited = inherited
+        self._inherited, self._grace_seconds = inherited, grace_seconds
         self._job = LocalJob(inherited, "", num_threads=threads, settings=settings)
         return {
             "directory": directory,
             "has_program": shutil.which(program, path=inherited["PATH"]) is not None,
             "files": {name: sources.digest(name) for name in files},
+            "missing_packages": [name for name in packages if not _can_import(name, path)],
             "has_checkpoints": checkpoints is not None and os.path.isdir(checkpoints),
             "warnings": warnings,
         }
@@ -231,9 +255,9 @@ class Agent:
         """Sends a signal to a task."""
         self._tasks[number].send_signal(signum)
 
-    def give_input(self, number: int) -> None:
-        """Passes the payload to a task that has asked for standard input."""
-        self._tasks[number].give_input(self._payload)
+    def give_input(self, data: bytes, number: int) -> None:
+        """Answers a task that has asked for standard input."""
+        self._tasks[number].give_input(data)
 
     def close_stream(self, number: int, descriptor: int) -> None:
         """Closes an output stream of a task, whose reader has left."""
@@ -252,6 +276,19 @@ class Agent:
         """Sends the new part of the run's records."""
         self._report.send()
 
+    def start_successor(self, address: str, secret: str) -> int:
+        """See `successors.start_agent`."""
+        return successors.start_agent(address, secret)
+
+    def start_supervisor(self, data: bytes) -> None:
+        """See `successors.start_supervisor`."""
+        assert self._host_files.job is not None
+        successors.start_supervisor(self._host_files.job, data)
+
+
+def _can_import(name: str, path: list[str]) -> bool:
+    return bool(importlib.machinery.PathFinder.find_spec(name, path) or importlib.util.find_spec(name))
+
 
 def _stop_agent(folder: pathlib.Path) -> None:
     """Stops an agent that may not have noticed the loss of its connection, so that no task runs twice."""
@@ -263,5 +300,14 @@ def _stop_agent(folder: pathlib.Path) -> None:
 
 
 def main() -> None:
-    """Serves the launcher on standard input and output."""
-    Agent().serve()
+    """Serves the launcher on standard input and output, or a detached supervisor; see `successors.py`."""
+    if sys.argv[1:]:
+        if (link := successors.await_supervisor(int(sys.argv[1]))) is not None:
+            Agent(link.reader, link.writer).serve()
+        return
+    # Nothing but the channel may use standard input and output.
+    reader, writer = os.dup(0), os.dup(1)
+    with open(os.devnull, "r+b") as nowhere:
+        os.dup2(nowhere.fileno(), 0)
+        os.dup2(nowhere.fileno(), 1)
+    Agent(reader, writer).serve()

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 # Raise the number when the messages change.
-PROTOCOL = 2
+PROTOCOL = 3
 # The first bytes of each side. A login script may print before them.
 _GREETING = b"\0tfdist-ext agent\0"
 _SIZES = struct.Struct("<II")

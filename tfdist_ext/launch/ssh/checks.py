@@ -1,4 +1,4 @@
-"""Decides from the facts of each host whether a job can start, and lists the problems. Pure."""
+"""Decides from the facts of each host whether a job can start, and lists the problems."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from collections.abc import Mapping, Sequence
 
 import tfdist_ext
 from tfdist_ext.cluster import outcome, preflight
+from tfdist_ext.launch.project import entries
 from tfdist_ext.launch.ssh.channel import PROTOCOL, Message
 from tfdist_ext.launch.ssh.connection import HostError, UnreachableError
 from tfdist_ext.launch.ssh.request import Request
+from tfdist_ext.launch.supervision.output import say
 
 _COMPARED = {"python_version": "Python", "tensorflow_version": "TensorFlow", "keras_version": "Keras"}
 
@@ -27,14 +29,14 @@ def check_package(facts: Message, request: Request) -> None:
         raise HostError(
             f"has a different revision of tfdist_ext {version}. Install the same revision as on this host"
         )
-    if request.runs_script and not facts["has_tensorflow"]:
+    if request.runs_script and not (facts["has_tensorflow"] or facts["is_incomplete"]):
         raise HostError(
             f"TensorFlow is not installed for {facts['python']}. Install tfdist_ext[cpu] or [cuda]"
         )
 
 
-def check_directory(facts: Message, request: Request, has_copy: bool) -> None:
-    """Raises `HostError` unless a host has the working directory, the program and the launcher's source files."""
+def check_directory(facts: Message, request: Request) -> None:
+    """Raises `HostError` unless a host has the working directory, the program, the script's files and its imports."""
     if facts["directory"] is None:
         raise HostError(
             f"has no directory {request.directory}. Pass --copy, or --directory with its path there"
@@ -42,15 +44,24 @@ def check_directory(facts: Message, request: Request, has_copy: bool) -> None:
     for name, digest in request.sources.items():
         if facts["files"][name] == digest:
             continue
-        if not has_copy:
+        if request.copy is None:
             fix = "Update it there, or pass --copy"
-        elif request.copy is not None and name in request.copy.entries:
-            fix = f"It was changed in the copy; delete it from {facts['directory']}"
+        elif name in request.copy.entries:
+            fix = "An interrupted job has changed it. Fetch that job's files with `tfdist-ext jobs fetch`"
+        elif entries.is_inside(name):
+            fix = f"It was left out; pass --include {shlex.quote(name)}"
         else:
-            fix = "--copy sends only files that are under this directory and not ignored, by their relative path"
+            fix = "--copy sends only this directory, so run the command in one that contains it"
         raise HostError(
             f"has no {name}. {fix}" if facts["files"][name] is None else f"has a different {name}. {fix}"
         )
+    if missing := facts["missing_packages"]:
+        fix = (
+            "List the packages in requirements.txt"
+            if request.recipe
+            else f"Install them for {facts['python']}"
+        )
+        raise HostError(f"cannot import {', '.join(missing)}, which the script needs. {fix}")
     if not facts["has_program"]:
         raise HostError(f"cannot find or execute {request.command[0]}. Install it there, or pass --env PATH")
 
@@ -95,6 +106,13 @@ def exit_code(problems: Mapping[str, HostError]) -> int:
     """Returns the launcher's exit code, which tells whether the same command can succeed later."""
     is_transient = all(isinstance(problem, UnreachableError) for problem in problems.values())
     return outcome.PEER_NEVER_STARTED if is_transient else 2
+
+
+def report(problems: Mapping[str, HostError], num_hosts: int) -> int:
+    """Prints the `table`, and returns the `exit_code`."""
+    for line in table(problems, num_hosts):
+        say(line)
+    return exit_code(problems)
 
 
 def table(problems: Mapping[str, HostError], num_hosts: int) -> list[str]:

@@ -97,6 +97,11 @@ class ForwardedTask:
         if self._child is not None:
             self._child.send_signal(signum)
 
+    @property
+    def has_exited(self) -> bool:
+        """Whether the process has ended."""
+        return self._has_exited.is_set()
+
     def kill(self) -> None:
         """Kills the task, and waits for its end."""
         self.send_signal(signal.SIGKILL)

@@ -4,33 +4,32 @@ from __future__ import annotations
 
 import concurrent.futures
 import dataclasses
-import math
+import os
 import pathlib
-import random
-import re
+import signal
+import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from tfdist_ext.cluster import environment, outcome
-from tfdist_ext.launch.ssh import checks
+from tfdist_ext.launch.environments import bootstrap
+from tfdist_ext.launch.project import old_copies
+from tfdist_ext.launch.project.progress import Progress
+from tfdist_ext.launch.ssh import checks, login, transfer
 from tfdist_ext.launch.ssh.channel import Message
-from tfdist_ext.launch.ssh.connection import Connection, HostError, UnreachableError
+from tfdist_ext.launch.ssh.connection import Connection, HostError, Link
 from tfdist_ext.launch.ssh.remote_task import LOST, RemoteTask
 from tfdist_ext.launch.ssh.request import Request
 from tfdist_ext.launch.supervision.children import Guard
 from tfdist_ext.launch.supervision.output import say
 
-_CONNECT_SECONDS = 30.0
 # How long a host may be silent once one of its tasks is to be killed.
 _KILL_SECONDS = 10.0
-# An agent that responds, but does not finish a call, is stuck on its disk.
-_CALL_SECONDS = 900.0
 _RETRY_SECONDS = 2.0
-# sshd drops connections when too many are being opened, as on a jump host.
-_IS_BUSY = re.compile(r"exchange_identification|Connection (closed|reset) by")
-_NUM_TRIES = 4
+# Installing packages takes up to three tools, and a run's directory may get a copy of large data.
+_PREPARE_SECONDS = 4 * bootstrap.TIMEOUT_SECONDS
 
 
 class RemoteHost:
@@ -41,22 +40,33 @@ class RemoteHost:
         request: The job.
         guard: Kills ssh if the launcher is killed.
         num_workers: The number of tasks that train on it.
+        on_stop: Called when the user has asked this host to stop the job.
+        link: Connects a detached supervisor to the agent that awaits it. Without it, ssh starts one.
 
     Attributes:
         name: The host.
         facts: The latest results of `Agent.describe` and `Agent.enter`.
-        has_copy: Whether it runs the tasks in a copy of the working directory.
+        notes: What `prepare` has to tell the user, with `{}` in place of the host.
         silence_seconds: How long either side waits for the other before it ends the tasks.
     """
 
-    def __init__(self, name: str, request: Request, guard: Guard, num_workers: int):
+    def __init__(
+        self,
+        name: str,
+        request: Request,
+        guard: Guard,
+        num_workers: int,
+        on_stop: Callable[[], None],
+        link: Callable[[], Link] | None = None,
+    ):
         self.name, self._request, self._guard, self._num_workers = name, request, guard, num_workers
         self.facts: Message = {}
-        self.has_copy = False
+        self.notes: list[str] = []
+        self._on_stop, self._link = on_stop, link
         # TCP doubles its delay between retransmissions, so an outage can silence a connection for twice its length.
         usual = environment.DEFAULT_PEER_TIMEOUT_BETWEEN_HOSTS_SECONDS
         self.silence_seconds = 2 * max(usual, environment.peer_timeout_seconds(usual, request.variables)) + 15
-        self._connect_seconds = environment.start_timeout_seconds(_CONNECT_SECONDS, request.variables)
+        self._connect_seconds = environment.start_timeout_seconds(login.CONNECT_SECONDS, request.variables)
         self._connection: Connection | None = None
         self._tasks: dict[int, RemoteTask] = {}
         self._reconnecting = threading.Lock()
@@ -73,31 +83,35 @@ class RemoteHost:
         Raises:
             HostError: The host is unreachable, or has no matching package.
         """
-        is_first = not self.facts
-        for num_tries in range(1, _NUM_TRIES + 1):
-            try:
-                self._open(marker)
-                break
-            except UnreachableError as error:
-                if num_tries == _NUM_TRIES or not _IS_BUSY.search(str(error)):
-                    raise
-                time.sleep(random.SystemRandom().uniform(0, num_tries))
-        checks.check_package(self.facts, self._request)
-        if is_first:
-            self.has_copy = self._request.copy is not None and not self.facts["sees_marker"]
+        if self._link is not None:
+            self._greet(self._link(), None)
+            return
+        request, recipe = self._request, self._request.recipe
+        pythons = [login.as_word(request.python or sys.executable)]
+        if recipe is not None:  # An installation at this host's path serves a project without requirements.
+            pythons = [recipe.python, *([] if recipe.files else pythons)]
+        login.start_agent(
+            self.name, pythons, self._guard, lambda link: self._greet(link, marker),
+            recipe=None if recipe is None else lambda: recipe, variables=request.variables,
+        )  # fmt: skip
 
-    def prepare(self) -> None:
-        """Updates the copy, if there is one, and checks the working directory.
+    def prepare(self, progress: Progress) -> None:
+        """Gives the host the job's snapshot and packages, if it has any, and checks the working directory.
 
         Raises:
-            HostError: The host lacks the directory, the program or the script.
+            HostError: The host lacks the directory, the program, the script or a package.
         """
-        request = self._request
+        request, self.notes = self._request, []
+        if request.record is not None:
+            self.call("open_job", record=vars(request.record), host=self.name)
         self.facts |= self.call(
             "enter",
-            directory=self._send_copy() if self.has_copy else request.directory,
+            directory=self._place_copy(progress) if request.copy else request.directory,
             program=self.command[0],
             files=list(request.sources),
+            packages=request.packages,
+            import_roots=request.import_roots,
+            grace_seconds=request.grace_seconds,
             checkpoints=request.checkpoints,
             variables=request.variables,
             threads=request.threads,
@@ -106,10 +120,15 @@ class RemoteHost:
             watches_lone_training=not request.runs_script,
             has_report=request.report_dir is not None,
         )
-        checks.check_directory(self.facts, request, self.has_copy)
-        for warning in self.facts["warnings"]:
-            say(f"{self.name}: {warning}")
+        checks.check_directory(self.facts, request)
+        self.notes += [f"{{}}: {warning}" for warning in self.facts["warnings"]]
         self._is_ready = True
+
+    @property
+    def connection(self) -> Connection:
+        """The latest connection."""
+        assert self._connection is not None
+        return self._connection
 
     @property
     def command(self) -> list[str]:
@@ -119,15 +138,11 @@ class RemoteHost:
 
     def ask(self, kind: str, **arguments: Any) -> concurrent.futures.Future[Any]:
         """See `Connection.ask`."""
-        assert self._connection is not None
-        return self._connection.ask(kind, **arguments)
+        return self.connection.ask(kind, **arguments)
 
     def call(self, kind: str, **arguments: Any) -> Any:
-        """Calls a method of the agent, and returns its result or raises `HostError`."""
-        try:
-            return self.ask(kind, **arguments).result(_CALL_SECONDS)
-        except TimeoutError:
-            raise HostError(f"timed out after {_CALL_SECONDS:.0f} s. Check its disks and its load") from None
+        """See `Connection.call`."""
+        return self.connection.call(kind, **arguments)
 
     def start(self, task: RemoteTask, /, **arguments: Any) -> None:
         """Starts a task without blocking; see `Agent.start`."""
@@ -140,6 +155,8 @@ class RemoteHost:
     def close(self) -> None:
         """Makes the agent kill its tasks and exit."""
         self._is_closed = True
+        for task in list(self._tasks.values()):
+            task.send_signal(signal.SIGKILL)
         if self._connection is not None:
             self._connection.close()
 
@@ -148,18 +165,24 @@ class RemoteHost:
         if self._connection is not None:
             self._connection.wait(timeout_seconds if self._has_answered else 0)
 
-    def _open(self, marker: str | None) -> None:
+    def _greet(self, link: Link, marker: str | None) -> None:
         self._has_answered = self._is_ready = False
         self._connection = Connection(
-            self.name, self._request.python, self._guard, on_message=self._receive, on_end=self._ended,
-            timeout_seconds=self._timeout_seconds,
-        )  # fmt: skip
+            link, on_message=self._receive, on_end=self._ended, timeout_seconds=self._timeout_seconds
+        )
         if self._is_closed:
             self._connection.close()
+        replaces, sees_marker = self.facts.get("folder"), self.facts.get("sees_marker")
         self.facts |= self.call(
-            "describe", timeout_seconds=self.silence_seconds, marker=marker, replaces=self.facts.get("folder")
+            "describe", timeout_seconds=self.silence_seconds, marker=marker, replaces=replaces
         )
+        self.facts["sees_marker"] |= bool(sees_marker)  # The marker exists only at the start.
         self._has_answered = True
+        try:
+            checks.check_package(self.facts, self._request)
+        except HostError:
+            self._connection.close()
+            raise
 
     def _timeout_seconds(self) -> float:
         if not self._has_answered:
@@ -167,39 +190,39 @@ class RemoteHost:
         is_killing = any(task.is_killed and not task.has_exited for task in list(self._tasks.values()))
         return _KILL_SECONDS if is_killing else self.silence_seconds
 
-    def _send_copy(self) -> str:
-        copy, connection = self._request.copy, self._connection
-        assert copy is not None and connection is not None
-        try:
-            plan = self.call("begin_copy", key=self._request.copy_key, entries=copy.entries)
-            for name in plan["missing"]:
-                is_first, previous = True, b""
-                for chunk in copy.chunks(name):
-                    if previous:
-                        connection.tell(
-                            "write_copy", previous, wait=True, name=name, is_first=is_first, is_last=False
-                        )
-                        is_first = False
-                    previous = chunk
-                connection.tell("write_copy", previous, wait=True, name=name, is_first=is_first, is_last=True)
-            notes = self.call("finish_copy")
-        except UnreachableError:
-            raise
-        except (HostError, OSError) as error:
-            raise HostError(f"cannot copy the working directory: {error}") from None
-        if count := len(plan["missing"]):
-            size = sum(copy.entries[name]["size"] for name in plan["missing"])
-            self.facts["copied"] = f"{count} file{'s' * (count > 1)} ({math.ceil(size / 1024):,} KiB)"
-        for note in notes:
-            say(f"{self.name} {note}")
-        return str(plan["root"])
+    def _place_copy(self, progress: Progress) -> str:
+        request, copy = self._request, self._request.copy
+        assert copy is not None and request.record is not None
+        if sent := transfer.send(self.connection, copy, progress):
+            self.notes.append(f"copied {sent} to {{}}")
+        if self.facts["is_incomplete"] and request.recipe is not None:
+            self.connection.call("install", _PREPARE_SECONDS, **request.recipe.arguments(request.variables))
+            self.facts |= self.call("installation")
+        checkpoints = request.record.checkpoints or ""
+        is_relative = not os.path.isabs(checkpoints) and "://" not in checkpoints
+        placed = self.connection.call(
+            "check_out",
+            _PREPARE_SECONDS,
+            at_home=copy.results,
+            origin=old_copies.key_of(copy.root),
+            is_project_given=request.is_project_given,
+            links=copy.links,
+            shared_root=str(copy.root) if self.facts["sees_marker"] and is_relative else None,
+        )
+        self.notes += [f"{{}}: {note}" for note in placed["notes"]]
+        return str(placed["directory"])
 
     def _start(self, task: RemoteTask, arguments: Mapping[str, Any]) -> None:
-        assert self._connection is not None
-        task.start(self._connection, command=self.command, **arguments)
+        task.start(self.connection, command=self.command, **arguments)
 
     def _reconnect_for(self, task: RemoteTask, arguments: Mapping[str, Any]) -> None:
         """Waits for the host as long as the other tasks wait for this one."""
+        if self._link is not None:
+            say(
+                f"cannot use {self.name}: a detached job cannot log in to a host again. To resume, start it again"
+            )
+            task.abandon(outcome.PEER_NEVER_STARTED)
+            return
         seconds = environment.start_timeout_seconds(120.0, self._request.variables)
         deadline, error = time.monotonic() + seconds, None
         with self._reconnecting:
@@ -210,7 +233,7 @@ class RemoteHost:
             ):
                 try:
                     self.connect()
-                    self.prepare()
+                    self.prepare(Progress(f"copying to {self.name}"))
                 except HostError as found:
                     error = found
                     if self._connection is not None:
@@ -224,6 +247,9 @@ class RemoteHost:
                 task.abandon(outcome.PEER_NEVER_STARTED)
 
     def _receive(self, message: Message, payload: bytes) -> None:
+        if message["kind"] == "stop":
+            self._on_stop()
+            return
         if message["kind"] != "report":
             self._tasks[message["task"]].receive(message, payload)
             return
@@ -241,10 +267,10 @@ class RemoteHost:
 
     def _ended(self, connection: Connection, error: HostError) -> None:
         tasks = [task for task in list(self._tasks.values()) if task.connection is connection]
-        if any(not task.has_exited for task in tasks):
+        if not self._is_closed and any(not task.has_exited for task in tasks):
             say(
-                f"lost the connection to {self.name}: {error}. If the host is still up, it kills its tasks within "
-                f"{self.silence_seconds:g} s"
+                f"lost the connection to {self.name}: {error}. If the host is still up, it stops its tasks after "
+                f"at most {self.silence_seconds:g} s"
             )
         for task in tasks:
             task.abandon(LOST)

@@ -4,20 +4,28 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import hashlib
+import os
 import pathlib
 import re
-import socket
+import shlex
 import sys
+import time
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from tfdist_ext import json_input
 from tfdist_ext.cluster import environment, gpus
-from tfdist_ext.launch.ssh import hosts, snapshot, sources
-from tfdist_ext.launch.ssh.snapshot import Snapshot
+from tfdist_ext.launch.environments.recipe import Recipe
+from tfdist_ext.launch.project import entries, records, snapshot, sources
+from tfdist_ext.launch.project.records import Record
+from tfdist_ext.launch.project.snapshot import Snapshot
+from tfdist_ext.launch.ssh import hosts
+from tfdist_ext.launch.tuning.settings import Settings
 from tfdist_ext.launch.tuning.settings_file import Tuned
+from tfdist_ext.scripts import modules
 
-_NEED_HOSTS = ("python", "directory", "copy", "env", "interface")
+_NEED_HOSTS = ("python", "directory", "copy", "env", "interface", "detach")
+_NEED_COPY = ("include", "exclude", "project")
 # The settings of this package apply to the whole job. `PYTHONHASHSEED` must be equal on all workers.
 _ALWAYS_PASSED = re.compile(rf"(?!{gpus.SHARE}$)TFDIST_EXT_\w+|PYTHONHASHSEED|TERM|NO_COLOR")
 
@@ -28,58 +36,89 @@ class Request:
 
     Attributes:
         slots: The number of workers of each host.
-        python: The interpreter on the hosts.
-        directory: The working directory on hosts that get no copy.
+        python: The value of `--python`.
+        recipe: The environment that hosts may build, or None.
+        record: What the hosts remember of the job, or None without `--copy` and `--detach`.
+        is_project_given: Whether `--project` was passed.
+        directory: The working directory on the hosts, without a copy.
         copy: What `--copy` sends, or None.
         interfaces: The values of `--interface`.
         command: What every task runs.
         runs_script: Whether this is `train`, whose command starts with the interpreter.
         sources: The digest of each source file that the hosts must have, by its path in their working directory.
+        packages: The modules that the hosts must be able to import.
+        import_roots: The directories whose packages come before installed ones.
         checkpoints: The directory of `--checkpoints` if it has files on this host, or None.
         variables: What to add to each host's environment.
         threads: The value of `--threads`, which applies to each host.
+        grace_seconds: The value of `--grace-seconds`.
         tuned: The contents of `--settings`.
         report_dir: The local directory of `--report`.
     """
 
     slots: Mapping[str, int]
-    python: str
+    python: str | None
+    recipe: Recipe | None
+    record: Record | None
+    is_project_given: bool
     directory: str
     copy: Snapshot | None
     interfaces: Sequence[str]
     command: Sequence[str]
     runs_script: bool
     sources: Mapping[str, str | None]
+    packages: Sequence[str]
+    import_roots: Sequence[str]
     checkpoints: str | None
     variables: Mapping[str, str]
     threads: int | None
+    grace_seconds: float
     tuned: Tuned | None
     report_dir: pathlib.Path | None
 
-    @property
-    def copy_key(self) -> str:
-        """The name of the copy on each host, which is the same in every job from this directory."""
-        assert self.copy is not None
-        origin = f"{socket.gethostname()}:{self.copy.root}".encode(errors="replace")
-        return f"{re.sub(r'[^A-Za-z0-9_-]', '_', self.copy.root.name)[:40]}-{hashlib.sha256(origin).hexdigest()[:8]}"
+    def for_supervisor(self) -> dict[str, Any]:
+        """Returns the request of a detached supervisor as plain data. Its agents start in their working directories."""
+        prepared = dataclasses.replace(
+            self, recipe=None, copy=None, directory=".", sources={}, checkpoints=None
+        )
+        return dataclasses.asdict(prepared)
+
+    @classmethod
+    def from_plain(cls, fields: Mapping[str, Any]) -> Request:
+        """Reverses `for_supervisor`, with paths as text."""
+        tuned, report_dir = fields["tuned"], fields["report_dir"]
+        objects = {
+            "record": Record(**fields["record"]),
+            "tuned": tuned and Tuned(**{**tuned, "settings": Settings(**tuned["settings"])}),
+            "report_dir": report_dir and pathlib.Path(report_dir),
+        }
+        return cls(**{**fields, **objects})
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Adds the flags for jobs on several hosts."""
-    limit = snapshot.MAX_BYTES >> 20
     add = parser.add_argument_group("several hosts, through ssh").add_argument
     add("--hosts", metavar="NAME[:N],...", help="run on these hosts, with N workers on each (default 1)")
     add("--hostfile", metavar="FILE", help="read the hosts from lines such as `NAME slots=N`")
     add(
         "--copy",
         action="store_true",
-        help=f"send this directory, without Git-ignored files, to a cache on the hosts (at most {limit} MiB)",
+        help="run a snapshot of this directory, without Git-ignored files, with its requirements; fetch the results",
     )
     add(
-        "--python",
+        "--include",
+        action="append",
         metavar="PATH",
-        help="Python interpreter on the hosts (default: the same path as on this host)",
+        help="also send this ignored, linked or large data; repeatable",
     )
+    add("--exclude", action="append", metavar="PATH", help="do not send this file or folder; repeatable")
+    add(
+        "--project",
+        metavar="NAME",
+        help="identifies runs on the hosts (default: this directory's path in your home)",
+    )
+    add("--detach", action="store_true", help="let the job run on its own, and exit; see `tfdist-ext jobs`")
+    add("--python", metavar="PATH", help="use this interpreter on the hosts, and install nothing")
     add(
         "--directory",
         metavar="DIR",
@@ -105,7 +144,7 @@ def slots(arguments: argparse.Namespace, default_slots: int = 1) -> dict[str, in
         ValueError: The flags are invalid.
     """
     if not has_hosts(arguments):
-        if flags := [name for name in _NEED_HOSTS if vars(arguments)[name]]:
+        if flags := [name for name in (*_NEED_HOSTS, *_NEED_COPY) if vars(arguments)[name]]:
             raise ValueError(f"--{flags[0].replace('_', '-')} needs --hosts or --hostfile")
         return None
     if arguments.hosts is not None and arguments.hostfile is not None:
@@ -114,6 +153,8 @@ def slots(arguments: argparse.Namespace, default_slots: int = 1) -> dict[str, in
         raise ValueError(
             "--mpi starts ranks on this host only. Between hosts, use mpirun; see docs/guides/clusters/mpi.md"
         )
+    if flags := [name for name in _NEED_COPY if vars(arguments)[name] and not arguments.copy]:
+        raise ValueError(f"--{flags[0]} needs --copy")
     if arguments.copy and arguments.directory is not None:
         raise ValueError("--copy chooses the directory on each host; remove it, or remove --directory")
     if arguments.hosts is not None:
@@ -143,11 +184,11 @@ def from_flags(
         slots: The result of `slots`.
         command: What every task runs.
         variables: What the launcher adds to the environment.
-        script: The script of `train`, or None.
+        script: The script of `train`, or its module if `arguments.module` is set, or None.
         tuned: The contents of `--settings`.
 
     Raises:
-        ValueError: The flags are invalid, or the directory is too large to copy.
+        ValueError: The flags are invalid, or the directory cannot be copied.
         OSError: A file cannot be read.
     """
     here, inherited = pathlib.Path.cwd(), environment.inherited()
@@ -157,34 +198,76 @@ def from_flags(
     for read in (environment.start_timeout_seconds, environment.peer_timeout_seconds):
         read(1.0, passed)  # Raises for an invalid value.
     checkpoints = vars(arguments).get("checkpoints")
-    outputs = [
-        pathlib.Path(path).resolve() for path in (arguments.log_dir, arguments.report, checkpoints) if path
-    ]
-    runs_script = script is not None
-    script = script or next(
-        (word for word in command if word.endswith(".py") and pathlib.Path(word).is_file()), None
-    )
+    copy, roots = None, list[str]()
+    if arguments.copy:
+        outputs = filter(None, (arguments.log_dir, arguments.report, checkpoints))
+        copy = Snapshot(here, arguments.include or (), arguments.exclude or (), outputs)
+        roots = sources.import_roots(
+            copy.entries, [snapshot.relative(here, path) for path in sys.path if path]
+        )
+    runs_script, label = script is not None, shlex.join(arguments.command if script else command)
+    module = script if vars(arguments).get("module") else None
+    if module is not None:
+        script = os.path.relpath(modules.find(module, roots))
+    script = script or next((word for word in command if word.endswith(".py") and os.path.isfile(word)), None)
     # The path of this checkout means nothing in a copy or in another directory.
-    if script and (arguments.copy or arguments.directory):
-        for root in (here, _as_typed(here)):
-            if pathlib.Path(script).is_relative_to(root):
-                relative = str(pathlib.Path(script).relative_to(root))
-                command, script = [relative if word == script else word for word in command], relative
+    if script and os.path.isabs(script) and (arguments.copy or arguments.directory):
+        if entries.is_inside(relative := snapshot.relative(here, script)):
+            command, script = [relative if word == script else word for word in command], relative
+    needs = sources.Sources({}, [module.partition(".")[0]] if module else [])
+    # The hosts may have an installed module elsewhere.
+    if script and (module is None or (entries.is_inside(script) and "site-packages" not in script)):
+        needs = sources.of_script(script, roots, module)
+    record = Record(
+        id=records.new_id(),
+        started=time.time(),
+        command=label,
+        hosts=list(slots),
+        project=arguments.project or _project_of(here),
+        checkpoints=checkpoints
+        and (checkpoints.rstrip("/") if "://" in checkpoints else os.path.normpath(checkpoints)),
+        snapshot=copy.digest if copy else None,
+        is_detached=arguments.detach,
+    )
     return Request(
         slots=slots,
-        python=arguments.python or sys.executable,
+        python=arguments.python,
+        recipe=Recipe(copy) if copy and not arguments.python else None,
+        record=record if copy or arguments.detach else None,
+        is_project_given=arguments.project is not None,
         directory=arguments.directory or _as_typed(here),
-        copy=Snapshot.of(here, outputs) if arguments.copy else None,
+        copy=copy,
         interfaces=[name.strip() for name in (arguments.interface or "").split(",") if name.strip()],
         command=command,
         runs_script=runs_script,
-        sources={} if script is None else sources.of_script(script),
+        sources=needs.files,
+        # Another program may use another interpreter.
+        packages=needs.packages if runs_script or command[0] in ("python", "python3") else [],
+        import_roots=roots,
         checkpoints=checkpoints if checkpoints and any(pathlib.Path(checkpoints).glob("*")) else None,
         variables=passed,
         threads=arguments.threads,
+        grace_seconds=arguments.grace_seconds,
         tuned=tuned,
-        report_dir=pathlib.Path(arguments.report) if arguments.report else None,
+        report_dir=output_folder(arguments, arguments.report),
     )
+
+
+def output_folder(arguments: argparse.Namespace, path: str | None) -> pathlib.Path | None:
+    """Returns the supervisor's path for the value of `--log-dir` or `--report`."""
+    if path is None:
+        return None
+    relative = snapshot.relative(pathlib.Path.cwd(), path)
+    return pathlib.Path(relative if arguments.detach and entries.is_inside(relative) else path)
+
+
+def _project_of(here: pathlib.Path) -> str:
+    """Names a directory in the same way on a laptop and on each login node."""
+    typed, home = pathlib.Path(_as_typed(here)), pathlib.Path.home()
+    for path, top in ((here, home.resolve()), (typed, home)):
+        if path.is_relative_to(top):
+            return str(path.relative_to(top))
+    return str(here)
 
 
 def _variable(text: str, inherited: Mapping[str, str]) -> tuple[str, str]:

@@ -7,7 +7,7 @@ import contextlib
 import dataclasses
 import functools
 import pathlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from tfdist_ext.launch.plan import JobShape
 from tfdist_ext.launch.run import secret_of_job
@@ -94,7 +94,7 @@ class SshHosts:
         request = dataclasses.replace(request, tuned=Tuned(settings=settings), report_dir=folder)
         job = stack.enter_context(_job(request))
         if problems := job.check():
-            return Failure(" ".join(" ".join(checks.table(problems, job.num_hosts)).split()))
+            return Failure(" ".join(" ".join(checks.table(problems, len(job.hosts))).split()))
         workers, names = [], worker_slots(slots)
         for task, variables in job.plan(0).items():
             workers.append(Worker(functools.partial(job, task, variables), task, names[task.index], folder))
@@ -116,12 +116,23 @@ class SshHosts:
             script=self._script,
             tuned=None,
         )
-        return dataclasses.replace(request, checkpoints=None, report_dir=None)
+        # What a trial writes must not reach the user's runs.
+        record = request.record and dataclasses.replace(
+            request.record, project=f"trials/{request.record.project}", checkpoints=None, is_detached=False
+        )
+        return dataclasses.replace(request, record=record, checkpoints=None, report_dir=None)
 
 
-def _job(request: ssh_request.Request) -> SshJob:
+@contextlib.contextmanager
+def _job(request: ssh_request.Request) -> Iterator[SshJob]:
     shape = JobShape(num_workers=sum(request.slots.values()))
-    return SshJob(request, shape, secret_of_job(), announce=lambda text: None)
+    with SshJob(request, shape, secret_of_job(), announce=lambda text: None) as job:
+        try:
+            yield job
+        finally:
+            for host in job.hosts.values():
+                if request.record is not None and host.is_connected:
+                    host.ask("remove_job", job=request.record.id, is_trial=False, keeps_contents=True)
 
 
 def unequal_hosts(slots: Mapping[str, int], resources: Mapping[str, Message]) -> dict[str, HostError]:
