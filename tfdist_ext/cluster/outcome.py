@@ -39,12 +39,12 @@ class Exit(enum.Enum):
     INVALID_COMMAND = INVALID_COMMAND_CODES
     PREEMPTION = (PREEMPTED,)
     LOST_PEER = (CHIEF_LOST, PEER_LOST)
-    FAILURE = ()
+    FAILURE = None  # Python 3.11.2 replaces an empty tuple with an object.
 
     @property
     def codes(self) -> tuple[int, ...]:
         """The exit codes of this kind."""
-        return self.value
+        return self.value or ()
 
 
 # Exits that only report what happened to another task.
