@@ -17,14 +17,15 @@ from collections.abc import Sequence
 from tfdist_ext.testing import ssh_lab
 
 _TIMEOUT_SECONDS = 300.0
+_NUM_FILES = 500
 _PLAIN = 'python=$1; shift; for host; do ssh "$host" "$python" -c pass & done; wait'
 
 
-def _measure(lab: ssh_lab.SshLab, command: Sequence[str]) -> tuple[float, float]:
+def _measure(lab: ssh_lab.SshLab, command: Sequence[str], directory: str = ".") -> tuple[float, float]:
     """Returns the seconds that a command takes on the first host, and the CPU seconds that it uses there."""
     started, used = time.perf_counter(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     process = lab.start(
-        lab.hosts[0].name, command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
+        lab.hosts[0].name, command, directory, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True
     )
     errors = process.communicate(timeout=_TIMEOUT_SECONDS)[1]
     if process.returncode:
@@ -37,16 +38,24 @@ def measure(options: argparse.Namespace) -> None:
     counts = [shape.num_hosts for shape in options.shapes]
     rows: dict[int, list[tuple[float, ...]]] = {count: [] for count in counts}
     with ssh_lab.SshLab(1 + max(rows)) as lab:
+        (project := lab.disk(lab.hosts[0].name) / "project").mkdir()
+        for number in range(_NUM_FILES):
+            (project / f"{number}.py").write_text(f"NUMBER = {number}\n" * 1000)
         for _ in range(options.rounds):
             for count, times in rows.items():
                 names = [host.name for host in lab.hosts[1 : 1 + count]]
                 ours = _measure(lab, ["tfdist-ext", "run", "--hosts", ",".join(names), "--", "true"])
-                times.append((*ours, _measure(lab, ["sh", "-c", _PLAIN, "sh", sys.executable, *names])[0]))
+                plain = _measure(lab, ["sh", "-c", _PLAIN, "sh", sys.executable, *names])
+                copying = ["tfdist-ext", "run", "--hosts", ",".join(names), "--copy", "--", "true"]
+                _measure(lab, copying, "project")  # Sends the files.
+                times.append((*ours, plain[0], _measure(lab, copying, "project")[0]))
     medians = {
         count: [statistics.median(column) for column in zip(*times, strict=True)]
         for count, times in rows.items()
     }
-    print("| Hosts | Launcher, s | CPU time on its host, s | Plain `ssh HOST python`, s |\n|---|---|---|---|")
+    print(
+        "| Hosts | Launcher, s | CPU time on its host, s | Plain `ssh HOST python`, s | With `--copy`, s |\n|---|---|---|---|---|"
+    )
     for count, row in medians.items():
         cells = [
             f"{one:.2f} ({one / first:.1f}x)" for one, first in zip(row, medians[counts[0]], strict=True)

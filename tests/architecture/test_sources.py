@@ -124,7 +124,7 @@ def test_private_attributes_of_other_objects_only_in_compat(violations):
     assert [line for line in violations(rule, exempt="compat/") if not of_python.fullmatch(line)] == []
 
 
-# These and the tunnel's proxy are programs of their own, which cannot import the package.
+# These, the tunnel's proxy and a host's bootstrap are programs of their own, which cannot import the package.
 FORK_PROGRAMS = ("launch/forks/proxy.py", "launch/forks/task_server.py")
 
 
@@ -190,7 +190,12 @@ def test_the_environment_is_read_in_one_file(violations):
         names = ("os.environ", "os.getenv", "os.putenv")
         return [found for found in imports_and_names(tree) if found[0].startswith(names)]
 
-    assert violations(rule, exempt=("cluster/environment.py", *FORK_PROGRAMS)) == []
+    assert (
+        violations(
+            rule, exempt=("cluster/environment.py", "launch/environments/bootstrap.py", *FORK_PROGRAMS)
+        )
+        == []
+    )
     assert violations(rule)
 
 

@@ -22,7 +22,7 @@ def rows_of(capsys, arguments):
 
 def test_each_number_of_hosts_has_times_and_ratios(capsys):
     hosts.main(["--parts", "start", "--shapes", "2", "12", "--rounds", "1"])
-    counts = re.findall(r"^\| (\d+)(?: \| [\d.]+ \([\d.]+x\)){3} \|$", capsys.readouterr().out, re.MULTILINE)
+    counts = re.findall(r"^\| (\d+)(?: \| [\d.]+ \([\d.]+x\)){4} \|$", capsys.readouterr().out, re.MULTILINE)
     assert counts == ["2", "12"]
 
 

@@ -63,6 +63,7 @@ a group without the lost ones, but with at least MIN.
   tfdist-ext run --workers 2 -- python train.py --epochs 3
   tfdist-ext run --workers 2 --max-restarts 5 -- python train.py
   tfdist-ext run --hosts one,two:4 --copy -- python train.py
+  tfdist-ext run --hosts one,two --copy --detach -- python train.py
   tfdist-ext run --elastic 2:4 -- python train.py
   tfdist-ext run --mpi --workers 4 -- python train.py
   tfdist-ext run --settings tuned.json -- python train.py

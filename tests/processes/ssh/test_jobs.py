@@ -132,7 +132,7 @@ def test_a_job_is_listed_stopped_fetched_and_removed(desk, flags):
     launcher.wait(0 if flags else 130)
     assert (desk.project / "saved").exists()
     desk.command("jobs", "remove", "one", job).wait()
-    assert not [path for path in desk.root.glob("hosts/*/.local/state/tfdist_ext/*/**/*") if path.is_file()]
+    assert not [path for path in desk.root.glob("hosts/*/.local/state/tfdist-ext/*/**/*") if path.is_file()]
     assert "has no job" in desk.command("jobs", "follow", "one", job).wait(2).text
 
 

@@ -21,14 +21,14 @@ from tfdist_ext import format_versions
 from tfdist_ext.cluster import environment, file_locks
 
 # As a word of the shell.
-LATEST_PYTHON = '"$(cat "${XDG_STATE_HOME:-$HOME/.local/state}/tfdist_ext/python" 2>/dev/null)"'
+LATEST_PYTHON = '"$(cat "${XDG_STATE_HOME:-$HOME/.local/state}/tfdist-ext/python" 2>/dev/null)"'
 _FORMAT = 1
 
 
 def path(*parts: str) -> pathlib.Path:
     """Returns a path in the state directory, which only this user can read."""
     base = environment.variable("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return pathlib.Path(base, "tfdist_ext", *parts)
+    return pathlib.Path(base, "tfdist-ext", *parts)
 
 
 def locked(folder: pathlib.Path | None = None) -> contextlib.AbstractContextManager[bool]:

@@ -51,8 +51,9 @@ class Disks:
     @classmethod
     def discover(cls, rank: int, gather: Callable[[Any], list[Any]]) -> Disks:
         """Compares the workers, all of which call this with a function that gathers JSON values."""
-        hosts = gather({**describe(), "network": operating_system.network_id()})
-        _separate_clones(hosts, [host.pop("network") for host in hosts], rank, gather)
+        found = gather({**describe(), "network": operating_system.network_id()})
+        hosts = [Host(kernel=one["kernel"], mounts=one["mounts"], homes=one["homes"]) for one in found]
+        _separate_clones(hosts, [one["network"] for one in found], rank, gather)
         own = hosts[rank]
         if len({host["kernel"] for host in hosts}) == 1:
             return cls(hosts, rank)
