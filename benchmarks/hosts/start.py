@@ -54,7 +54,8 @@ def measure(options: argparse.Namespace) -> None:
         for count, times in rows.items()
     }
     print(
-        "| Hosts | Launcher, s | CPU time on its host, s | Plain `ssh HOST python`, s | With `--copy`, s |\n|---|---|---|---|---|"
+        "| Hosts | Launcher, s | CPU time on its host, s | Plain `ssh HOST python`, s | With `--copy`, s |"
+        "\n|---|---|---|---|---|"
     )
     for count, row in medians.items():
         cells = [

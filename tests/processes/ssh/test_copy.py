@@ -236,6 +236,9 @@ def test_results_come_home_without_the_checkpoints(project):
     assert os.readlink(project / "latest") == "logs" and "removed input on its host, but not here" in note
     assert job.fetch()[0] is None
     job.fetch(with_checkpoints=True)
+    later = Job(project, "run").end()
+    shutil.rmtree(later.directory / os.path.dirname(CHECKPOINT))
+    later.fetch()
     assert saved.items() <= read(project).items()
 
 
@@ -338,19 +341,18 @@ def test_a_run_of_0_6_0_is_found_once_from_any_launcher(project, tmp_path):
     golden = pathlib.Path(__file__).parents[2] / "compatibility/golden/0.6.0/copy/copies"
     copies = shutil.copytree(golden, tmp_path / "cache/tfdist_ext/copies")
     (old,) = copies.glob("project-????????")
-    shutil.copytree(old, twin := copies / "project-00000000")
-    with pytest.raises(HostError, match="several copies"):
+    with pytest.raises(HostError, match="may be another project's"):
         Job(project, "run-1")
-    shutil.rmtree(twin)
+    shutil.copy(old / "train.py", project)
     job = Job(project, "run-1").end()
 
     def contents(root):
         return {path.relative_to(root): path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
-    assert contents(job.directory) == contents(old) | {pathlib.Path("train.py"): b"1"}
+    assert contents(job.directory) == contents(old)
     assert contents(old) == contents(golden / old.name)
     Host().call("remove_job", job=job.id, is_trial=False)
-    assert read(Job(project, "run-1").directory) == {"train.py": "1"}
+    assert os.listdir(Job(project, "run-1").directory) == ["train.py"]
 
 
 @pytest.mark.parametrize(

@@ -99,11 +99,13 @@ def test_a_detached_job_restarts_with_its_own_code_and_is_followed_from_elsewher
 
 
 @pytest.mark.full
-def test_two_experiments_run_at_once(desk, tmp_path):
+@pytest.mark.parametrize("flags", [["--detach"], []], ids=["detached", "attached"])
+def test_two_experiments_run_at_once(desk, tmp_path, flags):
     running = []
     for rate in (1, 2):
         desk.set_rate(rate)
-        running.append(desk.run(FAILS_ONCE, "--max-restarts", "1", arguments=[tmp_path / str(rate)]))
+        job = desk.run(FAILS_ONCE, *flags, "--max-restarts", "1", arguments=[tmp_path / str(rate)])
+        running.append(desk.command("jobs", "follow", "one", id_of(job)) if flags else job)
         running[-1].until("attempt 0", 2)
     for rate, job in enumerate(running, 1):
         (tmp_path / str(rate)).touch()

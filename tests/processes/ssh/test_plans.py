@@ -1,5 +1,8 @@
 """Host lists, the placement of tasks, and the diagnosis of hosts that are not ready."""
 
+import subprocess
+import sys
+
 import pytest
 
 import tfdist_ext
@@ -145,3 +148,19 @@ def test_the_sources_of_a_script_are_its_local_imports(tmp_path, monkeypatch):
     assert found.files.keys() == files.keys() - {"src/unused.py"} and found.packages == ["numpy"]
     (tmp_path / "src/util.py").write_text("import train\n")
     assert sources.of_script("src/train.py") == found
+
+
+@pytest.mark.parametrize("module", ["mine.train", "mine"])
+def test_a_module_runs_as_with_python_m(module, tmp_path):
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine/__init__.py").write_text("print('first')\nRATE = 1")
+    body = "import sys\nfrom . import RATE\nprint(__name__, __spec__.name, __file__, sys.argv, sys.path[0], RATE)"
+    for name in ("train.py", "__main__.py"):
+        (tmp_path / "mine" / name).write_text(body)
+    ours = "from tfdist_ext.scripts import modules, source; "
+    ours += f"source.Script.read(modules.find({module!r}), {module!r}).run(['x'])"
+    outputs = [
+        subprocess.check_output([sys.executable, *words], cwd=tmp_path)
+        for words in (["-m", module, "x"], ["-c", ours])
+    ]
+    assert outputs[0] == outputs[1]

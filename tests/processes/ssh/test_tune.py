@@ -50,6 +50,14 @@ def test_trials_run_on_the_hosts_and_their_file_works_there(tmp_path):
     assert "trained with 0" in text and "tuned" not in text
 
 
+def test_trials_of_a_snapshot_leave_no_run_and_no_result(tmp_path):
+    (project := tmp_path / "project").mkdir()
+    (project / "train.py").write_text("open('written', 'w').close()" + SCRIPT)
+    assert "trial 2" in command(project, *TUNE, "--hosts", "one:1,two:1", "--copy", *FIXED, "-m", "train")
+    assert sorted(path.name for path in project.iterdir()) == ["train.py", "tuned.json"]
+    assert not list(tmp_path.glob("hosts/*/.local/state/tfdist-ext/*/*/*.json"))
+
+
 @pytest.mark.parametrize(
     ("flags", "code", "message"),
     [

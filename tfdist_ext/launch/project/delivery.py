@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import pathlib
+import re
 import shutil
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -13,6 +14,9 @@ from tfdist_ext.launch.project import entries
 from tfdist_ext.launch.project.entries import Kind
 from tfdist_ext.launch.project.ledger import Ledger
 from tfdist_ext.launch.project.workspace import Result
+
+# Where results go that would overwrite something.
+FOLDER = re.compile(r"results-\d{8}-\d{6}-[0-9a-f]{4}(-\d+)?")
 
 
 class Delivery(NamedTuple):

@@ -75,6 +75,11 @@ def stamp(status: os.stat_result) -> str:
     return f"{status.st_size} {status.st_mtime_ns}"
 
 
+def is_environment(path: str) -> bool:
+    """Returns whether a path is a Python environment."""
+    return any(os.path.exists(f"{path}/{name}") for name in _MARKS_AN_ENVIRONMENT)
+
+
 def children(folder: str | os.PathLike[str], *, is_top: bool = False) -> list[os.DirEntry[str]]:
     """Lists a directory without version control, bytecode and our temporary files. An environment counts as empty."""
     with os.scandir(folder) as listing:

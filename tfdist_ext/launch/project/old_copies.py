@@ -8,6 +8,7 @@ import pathlib
 import re
 import shutil
 import socket
+from collections.abc import Collection
 
 from tfdist_ext.cluster import environment
 from tfdist_ext.launch.project import entries
@@ -19,50 +20,52 @@ def key_of(root: pathlib.Path) -> str:
     return f"{re.sub(r'[^A-Za-z0-9_-]', '_', root.name)[:40]}-{entries.digest([origin])[:8]}"
 
 
-def adopt(key: str, checkpoints: str | None, directory: pathlib.Path) -> list[str]:
-    """Fills a new working directory with what jobs have written to the old copy, and returns notes.
+def adopt(key: str, checkpoints: str | None, contents: Collection[str], directory: pathlib.Path) -> list[str]:
+    """Creates a run's working directory with what jobs have written to the old copy, and returns notes.
 
     The old copy stays as it is. Each of its runs is adopted once, so that a removed run does not return.
 
     Args:
         key: The result of `key_of` on the launcher's host.
-        checkpoints: The value of `--checkpoints`. With it, the copy of another launcher's host is found too.
-        directory: The working directory.
+        checkpoints: The value of `--checkpoints`.
+        contents: The digests of the project's files, by which the copy of another launcher's host is recognized.
+        directory: The working directory, which does not exist yet.
 
     Raises:
-        ValueError: Several copies have the run.
+        ValueError: A copy has these checkpoints, but may be that of another project.
     """
     cache = pathlib.Path(environment.variable("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
     own = cache / "tfdist_ext/copies" / key
-    is_relative = checkpoints is not None and not os.path.isabs(checkpoints) and "://" not in checkpoints
-    run = checkpoints if checkpoints and is_relative else ""
-    found = [own] if (own / run).is_dir() else []
-    if run and not found:
-        found = [
-            one for one in sorted(own.parent.glob(f"{key[:-8]}{'[0-9a-f]' * 8}")) if (one / run).is_dir()
-        ]
+    run = checkpoints if checkpoints and not os.path.isabs(checkpoints) and "://" not in checkpoints else ""
     mark = f"adopted-{entries.digest([json.dumps(checkpoints).encode()])[:8]}"
-    if not (found := [one for one in found if not (_state(one) / mark).exists()]):
+    namesakes = [own] if (own / run).is_dir() else sorted(own.parent.glob(key[:-8] + "[0-9a-f]" * 8))
+    found = [one for one in namesakes if (one / run).is_dir() and not (_state(one) / mark).exists()]
+    if len(found) != 1 or not (found == [own] or set(_sent(found[0]).values()).intersection(contents)):
+        if found and run:
+            raise ValueError(
+                f"has {run} of an earlier release in {', '.join(map(str, found))}, which may be another project's. To "
+                f"continue that run, move it to {own / run}. Otherwise, pass another --checkpoints"
+            )
         return []
-    if len(found) > 1:
-        raise ValueError(
-            f"has {run} in several copies of an earlier release: {', '.join(map(str, found))}. Rename it in all but one"
-        )
-    (copy,) = found
-    index = _state(copy) / "index.json"
-    sent = json.loads(index.read_bytes()) if index.exists() else {}
+    copy, sent, draft = found[0], _sent(found[0]), directory.with_name(entries.TEMPORARY)
 
     def skipped(folder: str, names: list[str]) -> list[str]:
-        paths = {name: pathlib.Path(folder, name) for name in names}
-        return [name for name, path in paths.items() if not _is_output(path, copy, sent, run)]
+        return [name for name in names if not _is_output(pathlib.Path(folder, name), copy, sent, run)]
 
-    shutil.rmtree(directory, ignore_errors=True)  # Left by an interrupted attempt.
-    shutil.copytree(copy, directory, symlinks=True, ignore=skipped)
+    shutil.rmtree(draft, ignore_errors=True)
+    shutil.copytree(copy, draft, symlinks=True, ignore=skipped)
     if run and not entries.is_inside(run):
-        shutil.copytree(copy / run, directory / run, dirs_exist_ok=True)
+        shutil.copytree(copy / run, draft / run, dirs_exist_ok=True)
+    draft.rename(directory)
     _state(copy).mkdir(exist_ok=True)
     (_state(copy) / mark).touch()
     return [f"continues with a copy of the files that an earlier release has left in {copy}"]
+
+
+def _sent(copy: pathlib.Path) -> dict[str, str]:
+    """Returns the digests of the files that the launcher had sent."""
+    index = _state(copy) / "index.json"
+    return dict(json.loads(index.read_bytes())) if index.exists() else {}
 
 
 def _state(copy: pathlib.Path) -> pathlib.Path:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import collections
 import posixpath
 import re
 import shlex
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from tfdist_ext.launch.project import entries
 
@@ -29,6 +30,21 @@ def worth_mentioning(ignored: Iterable[str]) -> list[str]:
     return sorted(kept, key=lambda name: (not name.endswith("/"), name))
 
 
+def summary(ignored: Sequence[str]) -> str:
+    """Names a result of `worth_mentioning`, so that one large folder does not hide the others.
+
+    Example:
+        >>> summary(["data/a/", ".env", *(f"data/{number}.csv" for number in range(9))])
+        'data/*, .env'
+    """
+    folders = [posixpath.dirname(name.rstrip("/")) for name in ignored]
+    counts = collections.Counter(filter(None, folders))
+    names = (
+        f"{folder}/*" if counts[folder] > 3 else name for name, folder in zip(ignored, folders, strict=True)
+    )
+    return entries.listed(dict.fromkeys(names), 10)
+
+
 def check_whole(sent: Iterable[str], ignored: Iterable[str], sample: Callable[[str], Iterable[str]]) -> None:
     """Raises `ValueError` if a folder has files of one kind that are sent, and others that are ignored.
 
@@ -41,8 +57,10 @@ def check_whole(sent: Iterable[str], ignored: Iterable[str], sample: Callable[[s
     for name in sent:
         for folder in list(entries.parents(name)) or [""]:
             examples.setdefault((folder, _kind(name)), name)
+    with_data = {folder for folder, kind in examples if kind is not None}
     for name in ignored:
-        folder = posixpath.dirname(name.rstrip("/"))
+        if (folder := posixpath.dirname(name.rstrip("/"))) not in with_data:
+            continue
         is_directory = name.endswith("/")
         for file in [name] if not is_directory else sample(name) if folder else ():
             if (kind := _kind(file)) is not None and (folder, kind) in examples:

@@ -114,20 +114,21 @@ class Run:
         Args:
             record: The job.
             at_home: See `Workspace.update`.
-            origin: See `old_copies.adopt`.
+            origin: The `key` of `old_copies.adopt`, or empty.
         """
         store = Store()
         with self.workspace() as workspace:
             if workspace.job == record.id:
                 return []
-            notes = (
-                old_copies.adopt(origin, self.checkpoints, self.directory) if workspace.job is None else []
-            )
+            wanted, notes = entries_of(record, store), []
+            if origin and not self.directory.exists():
+                contents = {entry.content for entry in wanted.values() if entry.size}
+                notes = old_copies.adopt(origin, self.checkpoints, contents, self.directory)
             previous = JobFolder(workspace.job) if workspace.job else None
             resumes = previous is None or previous.outcome.get("code") != 0
             if previous is not None and previous.path.exists():
                 notes += self._set_aside(previous, workspace, store)
-            workspace.update(record.id, entries_of(record, store), store, at_home, resumes=resumes)
+            workspace.update(record.id, wanted, store, at_home, resumes=resumes)
         # Their launchers have shown the output, and have the results.
         for job in JobFolder.all():
             with state.locked(), contextlib.suppress(ValueError):  # Another host may have removed it.

@@ -12,7 +12,7 @@ import stat
 import tempfile
 from collections.abc import Collection, Iterable, Iterator
 
-from tfdist_ext.launch.project import entries, ignored, omissions
+from tfdist_ext.launch.project import delivery, entries, ignored, omissions
 from tfdist_ext.launch.project.entries import Entry, Kind
 from tfdist_ext.launch.project.ledger import Ledger
 from tfdist_ext.launch.project.progress import Progress
@@ -28,7 +28,7 @@ class Snapshot:
     """A directory at the start of a job. Thread-safe.
 
     The project's files are frozen in a temporary file, so that a host that is replaced later gets the same ones.
-    Included data and earlier results can be large, and are read in place.
+    Included data and large results of earlier jobs are read in place.
 
     Args:
         root: The directory.
@@ -103,7 +103,7 @@ class Snapshot:
                 continue
             # A job is likely to write its results again.
             is_shared = name not in walk.unnamed and name not in ledger.results
-            if is_shared or name in ledger.results:
+            if is_shared or (name in ledger.results and self._frozen.tell() + status.st_size > MAX_BYTES):
                 self._sources.setdefault(digest := ledger.digest(name, status), name)
                 self.sizes.setdefault(digest, status.st_size)
             else:
@@ -161,10 +161,10 @@ class _Walk:
             is_named = is_included or name in self._includes
             is_followed = is_named or name in self._above_includes
             is_hidden = is_ignored or name in self._ignored
-            if name in self._skipped:
+            if name in self._skipped or (delivery.FOLDER.fullmatch(name) and not is_followed):
                 continue
             if is_hidden and not is_followed:
-                if not child.is_dir() or _may_hold_data(child.path):
+                if not entries.is_environment(child.path):
                     self.ignored.append(name + "/" * child.is_dir())
                 continue
             status = child.stat(follow_symlinks=is_followed)
@@ -235,13 +235,6 @@ def _matches(root: pathlib.Path, patterns: Iterable[str], flag: str) -> set[str]
             raise ValueError(f"--include {pattern}: there is no such file or folder")
         names.update(found)
     return names
-
-
-def _may_hold_data(folder: str) -> bool:
-    try:
-        return bool(entries.children(folder))
-    except OSError:
-        return True
 
 
 def _target(root: pathlib.Path, name: str) -> str:

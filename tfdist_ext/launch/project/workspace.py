@@ -124,10 +124,13 @@ class Workspace:
         return {name: one for name, one in found if one.is_fetched or self._inherited.get(name) != one.stamp}
 
     def removed(self) -> dict[str, str]:
-        """Returns the contents of the files that the launcher has, and that the job has removed."""
-        files = {name: known.entry.content for name, known in self._known.items() if known.entry.is_file}
+        """Returns the contents of the files that the launcher has and the job has removed, other than checkpoints."""
         return {
-            name: content for name, content in files.items() if not os.path.lexists(f"{self._root}/{name}")
+            name: known.entry.content
+            for name, known in self._known.items()
+            if known.entry.is_file
+            and not os.path.lexists(f"{self._root}/{name}")
+            and not any(map(_CHECKPOINT.fullmatch, name.split("/")))
         }
 
     def has_checkpoints(self) -> bool:

@@ -52,6 +52,7 @@ class Agent:
 
     def __init__(self, reader: int, writer: int):
         self._host_files, self._grace_seconds = HostFiles(), 0.0
+        self._has_successor = False
         self._calls: queue.SimpleQueue[tuple[Message, bytes] | None] = queue.SimpleQueue()
         self._timeout_seconds = environment.PATIENCE_SECONDS
         self._channel = Channel(
@@ -100,8 +101,7 @@ class Agent:
             shutil.rmtree(self._folder, ignore_errors=True)
 
     def _end(self) -> None:
-        # A detached job continues after the agents that have prepared it.
-        if (job := self._host_files.job) is not None and (self._tasks or not job.supervised.exists()):
+        if (job := self._host_files.job) is not None and not self._has_successor:
             with contextlib.suppress(OSError):
                 job.ending.touch()
         self._calls.put(None)
@@ -278,6 +278,7 @@ class Agent:
 
     def start_successor(self, address: str, secret: str) -> int:
         """See `successors.start_agent`."""
+        self._has_successor = True
         return successors.start_agent(address, secret)
 
     def start_supervisor(self, data: bytes) -> None:

@@ -23,6 +23,7 @@ from tfdist_ext.launch.ssh.job import SshJob
 from tfdist_ext.launch.ssh.request import Request
 from tfdist_ext.launch.ssh.tls_link import TlsLink
 from tfdist_ext.launch.supervision.output import say
+from tfdist_ext.run_records.recording.files import files_of
 
 
 def start(job: SshJob, supervision: Supervision) -> int:
@@ -73,6 +74,10 @@ def main() -> None:
     request, supervision = Request.from_plain(plan["request"]), Supervision.from_plain(plan["supervision"])
     assert request.record is not None
     (folder := JobFolder(request.record.id)).hold()
+    if supervision.report_dir is not None and files_of(supervision.report_dir):
+        sys.exit(
+            f"--report {supervision.report_dir} has the records of another run there. Use a new directory"
+        )
     for path in filter(None, (supervision.log_dir, supervision.report_dir)):
         pathlib.Path(path).mkdir(parents=True, exist_ok=True)
     links = {

@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from tfdist_ext.cluster import Task, elastic_launch
 from tfdist_ext.launch.plan import HOST, JobShape, cluster_variables, tasks_with_address
-from tfdist_ext.launch.project import entries, snapshot
+from tfdist_ext.launch.project import omissions, snapshot
 from tfdist_ext.launch.project.progress import Progress
 from tfdist_ext.launch.ssh import checks, hosts, network, transfer
 from tfdist_ext.launch.ssh.channel import Message
@@ -106,7 +106,7 @@ class SshJob:
         """See `Job`."""
         if self.request.copy is not None and (left_out := self.request.copy.left_out):
             say(
-                f"not sending {entries.listed(left_out, 10)}, which Git ignores; use --include for what the job needs"
+                f"not sending {omissions.summary(left_out)}, which Git ignores; --include sends what the job needs"
             )
         return checks.report(problems, len(self.hosts)) if (problems := self.check()) else None
 

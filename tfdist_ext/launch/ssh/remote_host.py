@@ -15,7 +15,6 @@ from typing import Any
 
 from tfdist_ext.cluster import environment, outcome
 from tfdist_ext.launch.environments import bootstrap
-from tfdist_ext.launch.project import old_copies
 from tfdist_ext.launch.project.progress import Progress
 from tfdist_ext.launch.ssh import checks, login, transfer
 from tfdist_ext.launch.ssh.channel import Message
@@ -204,7 +203,7 @@ class RemoteHost:
             "check_out",
             _PREPARE_SECONDS,
             at_home=copy.results,
-            origin=old_copies.key_of(copy.root),
+            origin=request.origin,
             is_project_given=request.is_project_given,
             links=copy.links,
             shared_root=str(copy.root) if self.facts["sees_marker"] and is_relative else None,

@@ -16,7 +16,7 @@ from typing import Any
 from tfdist_ext import json_input
 from tfdist_ext.cluster import environment, gpus
 from tfdist_ext.launch.environments.recipe import Recipe
-from tfdist_ext.launch.project import entries, records, snapshot, sources
+from tfdist_ext.launch.project import entries, old_copies, records, snapshot, sources
 from tfdist_ext.launch.project.records import Record
 from tfdist_ext.launch.project.snapshot import Snapshot
 from tfdist_ext.launch.ssh import hosts
@@ -39,6 +39,7 @@ class Request:
         python: The value of `--python`.
         recipe: The environment that hosts may build, or None.
         record: What the hosts remember of the job, or None without `--copy` and `--detach`.
+        origin: The name of this directory's copy in release 0.6.0, or empty if the job must not continue that.
         is_project_given: Whether `--project` was passed.
         directory: The working directory on the hosts, without a copy.
         copy: What `--copy` sends, or None.
@@ -60,6 +61,7 @@ class Request:
     python: str | None
     recipe: Recipe | None
     record: Record | None
+    origin: str
     is_project_given: bool
     directory: str
     copy: Snapshot | None
@@ -234,6 +236,7 @@ def from_flags(
         python=arguments.python,
         recipe=Recipe(copy) if copy and not arguments.python else None,
         record=record if copy or arguments.detach else None,
+        origin=old_copies.key_of(here),
         is_project_given=arguments.project is not None,
         directory=arguments.directory or _as_typed(here),
         copy=copy,

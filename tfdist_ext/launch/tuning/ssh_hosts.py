@@ -120,7 +120,7 @@ class SshHosts:
         record = request.record and dataclasses.replace(
             request.record, project=f"trials/{request.record.project}", checkpoints=None, is_detached=False
         )
-        return dataclasses.replace(request, record=record, checkpoints=None, report_dir=None)
+        return dataclasses.replace(request, record=record, origin="", checkpoints=None, report_dir=None)
 
 
 @contextlib.contextmanager
