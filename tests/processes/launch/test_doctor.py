@@ -87,6 +87,7 @@ def test_protected_traffic_needs_a_secret_and_a_clear_setting(visit, monkeypatch
     assert code == 1 and "must be 1 or 0" in text
 
 
+@pytest.mark.full
 def test_h17_a_short_secret_is_a_problem(visit):
     code, text = visit(config(REMOTE), secret="s")
     assert code == 1 and "has 1 characters" in text and "openssl rand -hex 32" in text
@@ -198,6 +199,7 @@ def install(folder, name, version):
 
 
 @pytest.mark.parametrize("other", ["tensorflow-tpu", "tensorflow-cpu", "tf-nightly", "a-vendors-build"])
+@pytest.mark.ci_cases("tensorflow-cpu")
 def test_g13_two_builds_of_tensorflow_are_named(visit, monkeypatch, tmp_path, other):
     (own,) = builds.installed_builds()
     if own == other:
@@ -209,6 +211,7 @@ def test_g13_two_builds_of_tensorflow_are_named(visit, monkeypatch, tmp_path, ot
     assert f"pip uninstall -y {' '.join(sorted([own, other]))}" in text
 
 
+@pytest.mark.full
 def test_h16_a_fault_of_the_cluster_hides_no_fault_of_the_task(visit):
     code, text = visit(config({"worker": ["10.0.0.1:1", "10.0.0.1:1"]}, "worker", 2))
     assert code == 1 and text.count("PROBLEM: ") == 2
