@@ -255,7 +255,7 @@ def test_checkpoints_of_the_launchers_host_are_not_passed_over(site):
     (site.project / "run-1").mkdir()
     (site.project / "run-1/seed.json").write_text("{}")
     job = site.train("--checkpoints", "run-1").wait(2)
-    assert re.search("one  leads the job, but has no run-1.* scp -r run-1 one:/", job.text)
+    assert re.search("one  leads the job, but has no run-1.* scp -r run-1 'one:/", job.text)
 
 
 @pytest.mark.full

@@ -69,8 +69,13 @@ class Run:
         return next((run for run in runs if Workspace(run.folder, run.directory, None).job == job.id), None)
 
     @classmethod
-    def claim(cls, record: Record, *, is_project_given: bool) -> tuple[Run, list[str]]:
+    def claim(cls, record: Record, *, is_project_given: bool, awaits_ending: bool) -> tuple[Run, list[str]]:
         """Returns the run of a job, and notes for the user.
+
+        Args:
+            record: The job.
+            is_project_given: Whether the user has named the project.
+            awaits_ending: Whether a job without checkpoints prefers the directory of one that is ending to a new one.
 
         Raises:
             BusyError: Another job has the run, or is about to leave it.
@@ -85,7 +90,7 @@ class Run:
                 _reject_namesakes(record, everything)
             busy = [run for run in runs if run.job.is_running()]
             for run in busy:
-                if record.checkpoints or run.job.ending.exists():
+                if record.checkpoints or (awaits_ending and run.job.ending.exists()):
                     raise BusyError(run.job)
             # A script may keep its own checkpoints, so a command returns to the directory that it had.
             free = sorted(

@@ -110,12 +110,17 @@ class HostFiles:
         """
         record, started_at = self._record, time.monotonic()
         while True:
+            seconds = time.monotonic() - started_at
+            awaits_ending = seconds < _BUSY_SECONDS + HANGUP_SECONDS
             try:
-                run, notes = Run.claim(record, is_project_given=is_project_given)
+                run, notes = Run.claim(record, is_project_given=is_project_given, awaits_ending=awaits_ending)
                 break
             except runs.BusyError as error:
-                seconds = _BUSY_SECONDS + HANGUP_SECONDS * error.job.ending.exists()
-                if time.monotonic() - started_at > seconds:
+                if (
+                    record.checkpoints
+                    and seconds >= _BUSY_SECONDS
+                    and not (awaits_ending and error.job.ending.exists())
+                ):
                     raise ValueError(
                         f"runs job {error.job.id} with the same --checkpoints. Pass another directory, or stop that "
                         "job with `tfdist-ext jobs stop`"
