@@ -15,7 +15,7 @@ from typing import Any
 from tfdist_ext.cluster import environment
 from tfdist_ext.launch.environments.recipe import Recipe
 from tfdist_ext.launch.project import state
-from tfdist_ext.launch.ssh import checks, hosts, login, transfer
+from tfdist_ext.launch.ssh import checks, hosts, login, request, transfer
 from tfdist_ext.launch.ssh.channel import PROTOCOL, Message
 from tfdist_ext.launch.ssh.connection import Connection, HostError, Link, on_hosts
 from tfdist_ext.launch.supervision.children import Guard
@@ -79,6 +79,8 @@ def status_of(job: Message) -> str:
     """
     if job["is_running"] or "code" not in job:
         return "running" if job["is_running"] else "interrupted"
+    if not _has_started(job):
+        return "not started"
     if job["code"] - 128 in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         return "stopped"
     return f"failed ({job['code']})" if job["code"] else "finished"
@@ -100,6 +102,10 @@ def table(jobs: Iterable[Message]) -> str:
         )
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "".join("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+
+
+def _has_started(job: Message) -> bool:
+    return job.get("leader", "") is not None
 
 
 class _Agents:
@@ -145,10 +151,11 @@ class _Job:
         self._agents, self._host = agents, host
         if not (found := agents.call(host, "list_jobs", job=job)):
             raise HostError(f"{host} has no jobs")
-        self._state, self._record = found[-1], found[-1]["record"]
-        self._id = self._record["id"]
+        here = request.project_of(pathlib.Path.cwd())
+        self._state = max(found[::-1], key=lambda one: (one["record"]["project"] == here, _has_started(one)))
+        self._record, self._id = self._state["record"], self._state["record"]["id"]
         if job is None:
-            say(f"the latest job on {host} is {self._id}: {self._record['command']}")
+            say(f"using job {self._id} of {self._record['project']}: {self._record['command']}")
 
     def follow(self) -> int:
         if not self._record["is_detached"] or self._state["host"] != self._record["hosts"][0]:
@@ -228,7 +235,7 @@ class _Job:
 
     def _names(self) -> list[str]:
         """Returns the job's hosts, the leader's first. This machine may have another name for the one it was given."""
-        names = dict.fromkeys([self._state.get("leader", self._record["hosts"][0]), *self._record["hosts"]])
+        names = dict.fromkeys([self._state.get("leader") or self._record["hosts"][0], *self._record["hosts"]])
         return [self._host if name == self._state["host"] else name for name in names]
 
     def _connect(self) -> tuple[dict[str, Connection], dict[str, HostError]]:
@@ -256,7 +263,12 @@ def _parser() -> argparse.ArgumentParser:
         add = actions.add_parser(name, help=text, description=text, allow_abbrev=False).add_argument
         add("host", metavar="HOST", help="the first host of the job")
         if name in ("follow", "fetch"):
-            add("job", metavar="ID", nargs="?", help="the job (default: the latest)")
+            add(
+                "job",
+                metavar="ID",
+                nargs="?",
+                help="the job (default: this directory's latest, or else the host's)",
+            )
         elif name != "list":
             add("job", metavar="ID", help="the job")
         if name == "fetch":

@@ -26,6 +26,7 @@ from tfdist_ext.launch.plan import (
     check_tasks_of_host,
     job_shape,
 )
+from tfdist_ext.launch.project.omissions import PartialDataError
 from tfdist_ext.launch.ssh import detached
 from tfdist_ext.launch.ssh import request as ssh_request
 from tfdist_ext.launch.ssh.hosts import worker_slots
@@ -130,6 +131,9 @@ def launch(
         else:
             request = ssh_request.from_flags(arguments, slots, command, variables, script=script, tuned=tuned)
             job = SshJob(request, shape, secret_of_job(), supervision.min_workers)
+    except PartialDataError as error:  # The command line is valid.
+        say(str(error))
+        return 2
     except (ValueError, OSError) as error:
         parser.error(str(error))
     except KeyboardInterrupt:

@@ -265,7 +265,9 @@ class Turns:
             self.files.scratch.refresh()
             has_changes = self._group.rank or self.files.recorder.has_changes()
             is_needed = not self.files.scratch.is_child and (
-                (has_changes and ranks.is_read_by_script(self._group.rank)) or self._has_unfinished_files()
+                (has_changes and ranks.is_read_by_script(self._group.rank))
+                # Another worker gets here in its turn only if the leader awaits it.
+                or (self._is_apart if self._group.rank else self._has_unfinished_files())
             )
         if is_needed:
             self.stop()

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from tfdist_ext.launch.project import old_copies, records, snapshot, sources, state
+from tfdist_ext.launch.project import import_path, old_copies, records, snapshot, state
 from tfdist_ext.launch.project.progress import Progress
 from tfdist_ext.launch.project.snapshot import Snapshot
 from tfdist_ext.launch.ssh import host_files, transfer
@@ -279,6 +279,7 @@ def test_a_later_job_finds_what_earlier_ones_have_left_unless_the_user_has_delet
     killed = Job(project).writes({"log": "ab", "saved/1": "", "cache/x": ""}).end(None)
     job = Job(project).writes({"saved/2": ""}).end()
     assert read(job.directory) == {"train.py": "1", "log": "ab", "saved/1": "", "saved/2": "", "cache/x": ""}
+    assert "continues with log as the previous job" in job.notes[-1]
     job.fetch()
     assert read(project) == read(job.directory)
     write(project, {".gitignore": "saved\ncache"})
@@ -297,11 +298,13 @@ def test_a_later_job_finds_what_earlier_ones_have_left_unless_the_user_has_delet
 
 
 def test_a_result_that_a_later_job_removes_is_removed_here_too(project):
-    Job(project).writes({"out/part-0": "a", "out/part-1": "b"}).end().fetch()
-    job = Job(project).writes({"out/part-0": "ab"}).end()
-    (job.directory / "out/part-1").unlink()
-    job.fetch()
-    assert read(project / "out") == {"part-0": "ab"}
+    Job(project).writes({"out/part-0": "a", "out/part-1": "b", "out/notes": ""}).end().fetch()
+    write(project, {"out/notes": "mine"})
+    job = Job(project).end()
+    shutil.rmtree(job.directory / "out")
+    _, (deleted, kept) = job.writes({"out/part-0": "ab"}).fetch()
+    assert read(project / "out") == {"part-0": "ab", "notes": "mine"}
+    assert "deleted out/part-1" in deleted and "out/notes on its host, but not here" in kept
 
 
 def test_other_hosts_add_only_the_files_that_the_leader_lacks():
@@ -355,16 +358,39 @@ def test_a_run_of_0_6_0_is_found_once_from_any_launcher(project, tmp_path):
     assert os.listdir(Job(project, "run-1").directory) == ["train.py"]
 
 
+def test_directories_and_files_can_change_places(project):
+    write(project, {"a/x": ""})
+    job = Job(project).writes({"b/x": ""}).end()
+    shutil.rmtree(job.directory / "a")
+    job.writes({"a": "file"}).fetch()
+    assert (project / f"results-{job.id}/a").read_text() == "file" and (project / "a/x").exists()
+    write(job.directory, {"b/unfetched": ""})
+    for name in ("b", f"results-{job.id}"):
+        shutil.rmtree(project / name)
+    write(project, {"b": "file"})
+    assert read(Job(project).directory) == read(project)
+
+
+def test_what_a_job_writes_above_its_directory_is_named_and_protected(project):
+    job = Job(project, "../saved").writes({"../saved/seed.json": ""}).end()
+    outside = str(job.directory.parent / "saved")
+    assert outside in job.fetch()[1][0]
+    assert Host().call("remove_job", job=job.id, is_trial=True) == [outside]
+
+
+def test_an_excluded_pattern_applies_in_every_folder(project):
+    write(project, {"a/key.pem": "", "a/data": "", "data": ""})
+    assert list(Snapshot(project, excludes=["*.pem", "data"]).entries) == ["a", "a/data", "train.py"]
+
+
 @pytest.mark.parametrize(
     ("names", "expected"),
     [
-        ("src/mine/__init__.py", ["src"]),
+        ("src/mine/model.py", ["src"]),
         ("mine/__init__.py scripts/train.py", ["."]),
         ("src/__init__.py src/datasets.py", ["."]),
-        ("pyproject.toml src/single.py", ["src"]),
-        ("mine/__init__.py types.py", []),
-        ("train.py", []),
+        ("examples/pyproject.toml examples/yaml.py", []),
     ],
 )
 def test_the_packages_of_a_snapshot(names, expected):
-    assert sources.import_roots(names.split()) == expected
+    assert import_path.usual_roots(names.split()) == expected

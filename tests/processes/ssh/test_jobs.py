@@ -172,3 +172,37 @@ def test_the_check_names_missing_imports(desk):
     assert (
         "two  cannot import no_such_library, which" in desk.run(body, "--python", sys.executable).wait(2).text
     )
+
+
+@pytest.mark.full
+def test_an_installed_copy_of_the_project_never_hides_the_snapshot(desk, tmp_path):
+    (site := tmp_path / "site").mkdir()
+    installed = {
+        "other.py": "RATE = 0",
+        "a-1.dist-info/direct_url.json": '{"dir_info": {}}',
+        "a-1.dist-info/top_level.txt": "other",
+    }
+    own = {"lib/other.py": "RATE = 3", "lib/types.py": "raise SystemExit(1)"}
+    for root, files in ((site, installed), (desk.project, own)):
+        for name, text in files.items():
+            (root / name).parent.mkdir(exist_ok=True)
+            (root / name).write_text(text)
+    (python := tmp_path / "python").write_text(
+        f'#!/bin/sh\nPYTHONPATH="{site}:$PYTHONPATH" exec "{sys.executable}" "$@"'
+    )
+    python.chmod(0o755)
+    assert (
+        desk.run("import other; print('rate', other.RATE)", "--python", python).wait().text.count("rate 3")
+        == 2
+    )
+
+
+@pytest.mark.full
+def test_the_default_job_is_the_latest_of_this_directory_that_has_started(desk, tmp_path):
+    own = id_of(desk.run("", "--detach"))
+    desk.command("jobs", "follow", "one").wait()
+    desk.run("import no_such_library").wait(2)
+    desk.run("", "--project", "other").wait()
+    assert own in desk.command("jobs", "follow", "one").wait().lines[0]
+    assert "not started" in desk.command("jobs", "list", "one").wait().text
+    assert "not the ID" in desk.command("jobs", "remove", "one", "").wait(2).text

@@ -29,7 +29,9 @@ from tfdist_ext.launch.project.snapshot import Snapshot
 TENSORFLOWS = ("tensorflow", "tensorflow-cpu", "tensorflow-tpu", "tf-nightly")
 REQUIREMENTS, PYPROJECT, LOCK = "requirements.txt", "pyproject.toml", "uv.lock"
 _PYTHONS = ("3.13", "3.12", "3.11", "3.14")
-_AFFECTS_PACKAGES = re.compile(r"(.*/)?(pyproject\.toml|setup\.(py|cfg)|uv\.(lock|toml)|[^/]*\.whl)")
+_AFFECTS_PACKAGES = re.compile(
+    r"(.*/)?(pyproject\.toml|setup\.(py|cfg)|uv\.(lock|toml)|[^/]*\.(whl|c|cc|cpp|cu|h|pyx|rs))"
+)
 _OPTION = re.compile(r"(?m)^\s*(--[a-z-]+|-[ifrc])(?:[ =]*([^\s#]+))?")
 _SHORT_OPTIONS = {"-i": "--index-url", "-f": "--find-links", "-r": "--requirement", "-c": "--constraint"}
 _CREDENTIALS = re.compile(r"UV_INDEX_\w+_(USERNAME|PASSWORD)|UV_INDEX_STRATEGY")

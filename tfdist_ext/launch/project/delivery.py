@@ -26,12 +26,14 @@ class Delivery(NamedTuple):
         placed: The files that were created or replaced.
         conflicts: The files that differ from what the job started with.
         folder: Has the job's versions of those, with the other results of their top directories.
+        deleted: The results of earlier jobs that the job has removed.
         kept: The user's files that the job has removed on its host.
     """
 
     placed: list[str]
     conflicts: list[str]
     folder: str
+    deleted: list[str]
     kept: list[str]
 
 
@@ -49,7 +51,7 @@ def deliver(
         job: The ID of the job.
         results: The results with their contents.
         staged: The downloaded file of each result that is not a link.
-        removed: See `Workspace.removed`. Only the results of earlier jobs are removed here too.
+        removed: See `Workspace.removed`. Only the unchanged results of earlier jobs are removed here too.
     """
     with Ledger.of(root) as ledger:
         present = {name: ledger.content(name) for name in results}
@@ -60,7 +62,7 @@ def deliver(
         aside = {name: one for name, one in results.items() if _top(name) in tops}
         folder = _folder_for(job, aside, ledger)
         placed = [name for name in new if name not in aside]
-        ledger.results.update(results.keys() - aside.keys())
+        ledger.results |= {name: one.entry.content for name, one in results.items() if name not in aside}
         targets = {name: root / name for name in placed} | {name: root / folder / name for name in aside}
         # Links come last, so that nothing is written through them.
         for name in sorted(targets, key=lambda name: name not in staged):
@@ -70,9 +72,10 @@ def deliver(
         gone = [
             name for name, old in removed.items() if _top(name) not in tops and ledger.content(name) == old
         ]
-        for name in ledger.results.intersection(gone):
+        deleted = [name for name in gone if ledger.results.get(name) == removed[name]]
+        for name in deleted:
             (root / name).unlink()
-        return Delivery(placed, conflicts, folder, sorted(set(gone) - ledger.results))
+        return Delivery(placed, conflicts, folder, deleted, sorted(set(gone) - set(deleted)))
 
 
 def _top(name: str) -> str:

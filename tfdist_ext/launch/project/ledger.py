@@ -20,11 +20,11 @@ class Ledger:
     """The record of a directory. Use `of`.
 
     Attributes:
-        results: The names of the files that jobs have brought here.
+        results: The content with which each file has last come from a job.
     """
 
-    def __init__(self, root: pathlib.Path, results: list[str], digests: dict[str, str]):
-        self._root, self.results, self._digests = root, set(results), digests
+    def __init__(self, root: pathlib.Path, results: dict[str, str], digests: dict[str, str]):
+        self._root, self.results, self._digests = root, results, digests
 
     @classmethod
     @contextlib.contextmanager
@@ -32,12 +32,12 @@ class Ledger:
         """Yields the record of a directory, and stores its changes. Other launchers of the directory wait."""
         folder = state.path("directories", entries.digest([os.fsencode(root)])[:16])
         with state.locked(folder):
-            stored: dict[str, Any] = {"results": [], "digests": {}} | state.read(folder / "ledger.json")
-            ledger = cls(root, list(stored["results"]), dict(stored["digests"]))
+            stored: dict[str, Any] = {"results": {}, "digests": {}} | state.read(folder / "ledger.json")
+            ledger = cls(root, dict(stored["results"]), dict(stored["digests"]))
             try:
                 yield ledger
             finally:
-                if (now := {"results": sorted(ledger.results), "digests": ledger._digests}) != stored:
+                if (now := {"results": ledger.results, "digests": ledger._digests}) != stored:
                     state.write(folder / "ledger.json", now)
 
     def digest(self, name: str, status: os.stat_result) -> str:

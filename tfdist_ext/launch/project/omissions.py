@@ -19,6 +19,10 @@ _NOT_DATA = re.compile(r"\..*|.*\.(pyi?|ipynb|md|rst|sh|ya?ml|toml|cfg|ini|lock|
 _NOT_DATA_AT_THE_TOP = re.compile(r"[^.]*|.*\.(json|txt)")
 
 
+class PartialDataError(ValueError):
+    """A job would get only some files of a folder."""
+
+
 def worth_mentioning(ignored: Iterable[str]) -> list[str]:
     """Drops the files of editors and other tools, and puts directories first. Their names end with a slash.
 
@@ -46,7 +50,7 @@ def summary(ignored: Sequence[str]) -> str:
 
 
 def check_whole(sent: Iterable[str], ignored: Iterable[str], sample: Callable[[str], Iterable[str]]) -> None:
-    """Raises `ValueError` if a folder has files of one kind that are sent, and others that are ignored.
+    """Raises `PartialDataError` if a folder has files of one kind that are sent, and others that are ignored.
 
     Args:
         sent: The files that are sent without being named.
@@ -68,7 +72,7 @@ def check_whole(sent: Iterable[str], ignored: Iterable[str], sample: Callable[[s
                     (folder or name),
                     (name if is_directory else posixpath.join(folder, f"*{kind}")),
                 )
-                raise ValueError(
+                raise PartialDataError(
                     f"the job would see only part of {folder or 'this directory'}: Git ignores {file}, but not "
                     f"{examples[folder, kind]}. Pass --include {shlex.quote(whole if folder else pattern)} to send "
                     f"all of it, or --exclude {shlex.quote(name)} if the job does not need that"

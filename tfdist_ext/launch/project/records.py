@@ -118,7 +118,7 @@ class JobFolder:
             pass
         return False
 
-    def end(self, code: int, leader: str) -> None:
-        """Records the outcome."""
+    def end(self, code: int, leader: str | None) -> None:
+        """Records the outcome. A job that has not started has no leader."""
         state.write(self.path / "end.json", {"code": code, "leader": leader})
         self.ending.touch()

@@ -113,6 +113,16 @@ class Run:
         with state.locked(self.folder):
             yield Workspace(self.folder, self.directory, self.checkpoints)
 
+    def outside(self) -> list[str]:
+        """Returns what jobs have written above the working directory, as with `--checkpoints ../run`."""
+        own = {
+            self.directory,
+            self.directory.parent,
+            *(self.folder / name for name in ("run.json", "index.json", "lock")),
+        }
+        found = (path for folder in (self.folder, self.directory.parent) for path in folder.glob("[!.]*"))
+        return [str(path) for path in found if path not in own and not path.is_symlink()]
+
     def check_out(self, record: Record, at_home: Mapping[str, str | None], origin: str) -> list[str]:
         """Puts a job's snapshot into the directory, unless it has it, and returns notes; see `Workspace.update`.
 
@@ -133,7 +143,10 @@ class Run:
             resumes = previous is None or previous.outcome.get("code") != 0
             if previous is not None and previous.path.exists():
                 notes += self._set_aside(previous, workspace, store)
-            workspace.update(record.id, wanted, store, at_home, resumes=resumes)
+            if kept := workspace.update(record.id, wanted, store, at_home, resumes=resumes):
+                notes.append(
+                    f"continues with {entries.listed(kept)} as the previous job, which did not finish, has left it"
+                )
         # Their launchers have shown the output, and have the results.
         for job in JobFolder.all():
             with state.locked(), contextlib.suppress(ValueError):  # Another host may have removed it.

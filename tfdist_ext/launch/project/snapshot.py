@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import fnmatch
 import glob
 import itertools
 import os
@@ -133,6 +134,7 @@ class _Walk:
 
     def __init__(self, root: pathlib.Path, includes: set[str], skipped: set[str], results: Collection[str]):
         self._root, self._includes, self._skipped, self._results = root, includes, skipped, results
+        self._patterns = [name for name in skipped if "/" not in name and glob.has_magic(name)]
         self._above_includes = {folder for name in includes for folder in entries.parents(name)}
         self._ignored = ignored.paths(root)
         self._sizes, self._counts = collections.Counter[str](), collections.Counter[str]()
@@ -161,7 +163,9 @@ class _Walk:
             is_named = is_included or name in self._includes
             is_followed = is_named or name in self._above_includes
             is_hidden = is_ignored or name in self._ignored
-            if name in self._skipped or (delivery.FOLDER.fullmatch(name) and not is_followed):
+            if name in self._skipped or any(fnmatch.fnmatchcase(child.name, one) for one in self._patterns):
+                continue
+            if delivery.FOLDER.fullmatch(name) and not is_followed:
                 continue
             if is_hidden and not is_followed:
                 if not entries.is_environment(child.path):
@@ -230,7 +234,13 @@ def _matches(root: pathlib.Path, patterns: Iterable[str], flag: str) -> set[str]
             raise ValueError(
                 f"{flag} {pattern}: name a file or folder inside {root}. For data elsewhere, add a link to it first"
             )
-        found = [name] if os.path.lexists(root / name) else glob.glob(name, root_dir=root, recursive=True)
+        # As in .gitignore, a pattern such as `*.pem` excludes files at any depth.
+        is_anywhere = flag == "--exclude" and "/" not in pattern
+        found = (
+            [name]
+            if is_anywhere or os.path.lexists(root / name)
+            else glob.glob(name, root_dir=root, recursive=True)
+        )
         if not found and flag == "--include":
             raise ValueError(f"--include {pattern}: there is no such file or folder")
         names.update(found)

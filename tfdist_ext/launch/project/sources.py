@@ -6,14 +6,9 @@ import ast
 import hashlib
 import os
 import pathlib
-import posixpath
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
-
-from tfdist_ext.launch.project import entries
-
-_MARKS_A_PROJECT = ("pyproject.toml", "setup.py", "setup.cfg")
 
 
 class Sources(NamedTuple):
@@ -34,35 +29,6 @@ def digest(path: str) -> str | None:
         return hashlib.sha256(pathlib.Path(path).read_bytes().replace(b"\r\n", b"\n")).hexdigest()
     except OSError:
         return None
-
-
-def import_roots(names: Collection[str], own: Collection[str] = ()) -> list[str]:
-    """Returns the directories of a snapshot whose packages must come before installed ones. Pure.
-
-    Args:
-        names: The paths of the snapshot.
-        own: The relative directories on the launcher's import path.
-
-    Example:
-        >>> import_roots(["train.py", "src", "src/mine", "src/mine/__init__.py", "libs/a/setup.py", "libs/a/b.py"])
-        ['src', 'libs/a']
-    """
-    sources = [name for name in names if name.endswith((".py", *_MARKS_A_PROJECT))]
-    packages = {posixpath.dirname(name) for name in sources if posixpath.basename(name) == "__init__.py"}
-    projects = {posixpath.dirname(name) for name in sources if posixpath.basename(name) in _MARKS_A_PROJECT}
-    modules: dict[str, set[str]] = {}
-    for name in [*packages, *(name.removesuffix(".py") for name in sources if name.endswith(".py"))]:
-        modules.setdefault(posixpath.dirname(name), set()).add(posixpath.basename(name))
-    with_packages = {posixpath.dirname(name) for name in packages if name}
-    roots = [name for name in own if name in names or name == "."]
-    for project in sorted(projects | {""}):
-        for folder in (posixpath.join(project, "src"), project):
-            has_code = folder in with_packages or (project in projects and folder in modules)
-            is_package = folder in packages or not packages.isdisjoint(entries.parents(folder))
-            # Python could not start with a module such as `types` in front of its own.
-            if has_code and not is_package and modules[folder].isdisjoint(sys.stdlib_module_names):
-                roots.append(folder or ".")
-    return list(dict.fromkeys(roots))
 
 
 def of_script(script: str, roots: Sequence[str] = (), module: str | None = None) -> Sources:

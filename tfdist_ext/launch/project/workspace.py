@@ -83,7 +83,7 @@ class Workspace:
         at_home: Mapping[str, str | None],
         *,
         resumes: bool,
-    ) -> None:
+    ) -> list[str]:
         """Replaces the previous snapshot. Unfetched results may be replaced too, so keep a copy of them first.
 
         Args:
@@ -92,6 +92,9 @@ class Workspace:
             store: Has the contents.
             at_home: See `Ledger.fate_of_results`. What the user has deleted or changed there is removed here.
             resumes: Whether the previous job was interrupted. Its changes to the project's files then stay.
+
+        Returns:
+            The files of the snapshot that keep such changes.
         """
         os.makedirs(self._root, exist_ok=True)
         present = {name: entries.stamp(status) for name, status in self._scan(with_checkpoints=True).items()}
@@ -105,13 +108,16 @@ class Workspace:
             self.job = job
         finally:
             self._save()
+        return [name for name in self._inherited if name in wanted]
 
     def results(self, snapshot: Mapping[str, Entry], *, with_checkpoints: bool = False) -> dict[str, Result]:
         """Returns what the current job has written, and what earlier ones have left unfetched."""
         found = {}
         for name, status in self._scan(with_checkpoints).items():
             known, stamp = self._known.get(name), entries.stamp(status)
-            bases = [one.content for one in (known and known.entry, snapshot.get(name)) if one]
+            bases = [
+                one.content for one in (known and known.entry, snapshot.get(name)) if one and one.content
+            ]
             if known is None or known.stamp != stamp:
                 found[name] = Result(self._describe(name, status), stamp, bases, is_fetched=False)
             elif known.job == self.job:
@@ -191,11 +197,23 @@ class Workspace:
             if name.endswith(".py"):  # Python's cache would miss an edit that keeps the size and the second.
                 pathlib.Path(importlib.util.cache_from_source(path)).unlink(missing_ok=True)
         if entry.kind != Kind.DIRECTORY:
+            if os.path.isdir(path):
+                self._remove_directory(name, present)
             store.place(entry, path)
             present[name] = entries.stamp(os.lstat(path))
         elif not os.path.isdir(path):
             store.place(entry, path)
         self._known[name] = _Known(entry, present.get(name, ""), None)
+
+    def _remove_directory(self, name: str, present: dict[str, str]) -> None:
+        inside = [one for one in present if one.startswith(f"{name}/")]
+        if not self._scan(with_checkpoints=False).keys() >= set(inside):
+            raise ValueError(
+                f"has checkpoints in {self._root}/{name}, but the project has a file there. Rename the file"
+            )
+        shutil.rmtree(f"{self._root}/{name}")
+        for one in inside:
+            del present[one]
 
     def _is_known(self, name: str, stamp: str) -> bool:
         return name in self._known and self._known[name].stamp == stamp
@@ -214,7 +232,11 @@ class Workspace:
         """Returns the files and links of the directory, without following links."""
 
         def visit(prefix: str, holds_checkpoints: bool) -> Iterator[tuple[str, os.stat_result]]:
-            children = entries.children(f"{self._root}/{prefix}", is_top=not prefix)
+            if not os.access(folder := f"{self._root}/{prefix}", os.R_OK | os.W_OK | os.X_OK):
+                os.chmod(
+                    folder, 0o700
+                )  # A job has protected it, but the next must be able to replace its files.
+            children = entries.children(folder, is_top=not prefix)
             names: Collection[str] = [] if with_checkpoints else [one.name for one in children]
             holds_checkpoints |= prefix[:-1] == self._checkpoints or any(map(_CHECKPOINT.fullmatch, names))
             for child in children:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import importlib.machinery
 import importlib.util
 import os
@@ -25,7 +26,7 @@ from tfdist_ext.launch.environments import install
 from tfdist_ext.launch.forks.servers import ForkServers
 from tfdist_ext.launch.local_job import LocalJob
 from tfdist_ext.launch.plan import JobShape
-from tfdist_ext.launch.project import sources
+from tfdist_ext.launch.project import import_path, sources
 from tfdist_ext.launch.ssh import network, successors
 from tfdist_ext.launch.ssh.channel import PROTOCOL, Channel, Message
 from tfdist_ext.launch.ssh.forwarding import ForwardedTask, ReportFiles
@@ -123,7 +124,8 @@ class Agent:
         except (OSError, ValueError) as error:
             if "number" not in message:
                 raise
-            reply = {"error": str(error)}
+            is_full = isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+            reply = {"error": str(error) + ". Free some space, as with `tfdist-ext jobs remove`" * is_full}
         if "number" in message:
             self._channel.send({"kind": "reply", "number": message["number"], **reply}, data)
 
@@ -179,11 +181,9 @@ class Agent:
         inherited["PATH"] = os.pathsep.join(
             [os.path.dirname(sys.executable), inherited.get("PATH", os.defpath)]
         )
-        path = [
-            *map(os.path.abspath, import_roots),
-            *filter(None, inherited.get("PYTHONPATH", "").split(os.pathsep)),
-        ]
-        if import_roots:
+        roots = [*import_roots, *self._host_files.installed_roots()]
+        path = import_path.of_tasks(roots, inherited.get("PYTHONPATH", ""))
+        if roots:
             inherited["PYTHONPATH"] = os.pathsep.join(path)
         if watches_lone_training:
             inherited |= lone_training.variables(inherited)

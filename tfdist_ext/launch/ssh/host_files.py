@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import IO, Any
 
 from tfdist_ext.launch.environments import install
-from tfdist_ext.launch.project import entries, runs, state
+from tfdist_ext.launch.project import entries, import_path, runs, state
 from tfdist_ext.launch.project.records import JobFolder, Record
 from tfdist_ext.launch.project.runs import Run
 from tfdist_ext.launch.project.store import Store
@@ -28,7 +28,7 @@ _POLL_SECONDS = 0.2
 
 
 class HostFiles:
-    """Each public method, except `calls`, answers a call of the launcher.
+    """Each public method, except `calls` and `installed_roots`, answers a call of the launcher.
 
     Attributes:
         job: The job that this agent runs, or None.
@@ -46,6 +46,16 @@ class HostFiles:
             self.results, self.read_results, self.mark_fetched,
             self.list_jobs, self.read_output, self.stop_job, self.remove_job,
         ]  # fmt: skip
+
+    def installed_roots(self) -> list[str]:
+        """Returns the directories of the job's snapshot from which this environment has got packages."""
+        if (
+            self.job is None
+            or not self._record.snapshot
+            or not (modules := import_path.installed_from_folders())
+        ):
+            return []
+        return import_path.roots_of(modules, runs.entries_of(self._record, self._store))
 
     def open_job(self, record: dict[str, Any], host: str) -> None:
         """Registers the job, which counts as running until this agent exits."""
@@ -142,7 +152,7 @@ class HostFiles:
                 )
         return {"directory": str(run.directory), "notes": notes}
 
-    def end_job(self, code: int, leader: str) -> None:
+    def end_job(self, code: int, leader: str | None) -> None:
         """See `JobFolder.end`."""
         assert self.job is not None
         self.job.end(code, leader)
@@ -161,13 +171,16 @@ class HostFiles:
                 )
             self._directory = self._run.directory
         elif with_checkpoints:
-            raise ValueError(f"a later job has continued the run of {job}. Fetch the checkpoints of that job")
+            raise ValueError(
+                f"another job than {job} has its run. Fetch the checkpoints of the last job with the same "
+                "--checkpoints in `tfdist-ext jobs list`"
+            )
         if len(found) > MAX_RESULTS:
             raise ValueError(
                 f"the job has written more than {MAX_RESULTS:,} files. Copy them from {self._directory}"
             )
         self._listed = found
-        return {"results": found, "removed": removed}
+        return {"results": found, "removed": removed, "outside": self._run.outside() if self._run else []}
 
     def read_results(self, data: bytes, pieces: list[tuple[str, int, int]]) -> bytes:
         """Returns pieces of results, each given by its name, offset and size."""
@@ -193,7 +206,7 @@ class HostFiles:
     def list_jobs(self, job: str | None = None) -> list[Message]:
         """Describes one job or all, the oldest first."""
         with state.locked():
-            found = [JobFolder(job)] if job else JobFolder.all()
+            found = JobFolder.all() if job is None else [JobFolder(job)]
             return [
                 {"record": vars(one.record), "host": one.host, "is_running": one.is_running(), **one.outcome}
                 for one in sorted(found, key=lambda one: one.record.started)
@@ -226,6 +239,7 @@ class HostFiles:
                 with run.workspace() as workspace:
                     results = workspace.results({})
                     losses += ["the checkpoints of its run"] * workspace.has_checkpoints()
+                losses += run.outside()
             if unfetched := [name for name, one in results.items() if not one.is_fetched]:
                 losses.append(f"files that were not fetched ({entries.listed(unfetched)})")
             if not is_trial:

@@ -108,7 +108,12 @@ class SshJob:
             say(
                 f"not sending {omissions.summary(left_out)}, which Git ignores; --include sends what the job needs"
             )
-        return checks.report(problems, len(self.hosts)) if (problems := self.check()) else None
+        if not (problems := self.check()):
+            return None
+        for host in self.hosts.values():
+            if host.has_record:
+                host.ask("end_job", code=checks.exit_code(problems), leader=None)
+        return checks.report(problems, len(self.hosts))
 
     def check(self) -> dict[str, HostError]:
         """Prepares all hosts at once, and returns the problem of each that is not ready."""

@@ -46,6 +46,7 @@ class RemoteHost:
         name: The host.
         facts: The latest results of `Agent.describe` and `Agent.enter`.
         notes: What `prepare` has to tell the user, with `{}` in place of the host.
+        has_record: Whether the host has registered the job.
         silence_seconds: How long either side waits for the other before it ends the tasks.
     """
 
@@ -61,6 +62,7 @@ class RemoteHost:
         self.name, self._request, self._guard, self._num_workers = name, request, guard, num_workers
         self.facts: Message = {}
         self.notes: list[str] = []
+        self.has_record = False
         self._on_stop, self._link = on_stop, link
         # TCP doubles its delay between retransmissions, so an outage can silence a connection for twice its length.
         usual = environment.DEFAULT_PEER_TIMEOUT_BETWEEN_HOSTS_SECONDS
@@ -103,6 +105,7 @@ class RemoteHost:
         request, self.notes = self._request, []
         if request.record is not None:
             self.call("open_job", record=vars(request.record), host=self.name)
+            self.has_record = True
         self.facts |= self.call(
             "enter",
             directory=self._place_copy(progress) if request.copy else request.directory,

@@ -16,7 +16,7 @@ from typing import Any
 from tfdist_ext import json_input
 from tfdist_ext.cluster import environment, gpus
 from tfdist_ext.launch.environments.recipe import Recipe
-from tfdist_ext.launch.project import entries, old_copies, records, snapshot, sources
+from tfdist_ext.launch.project import entries, import_path, old_copies, records, snapshot, sources
 from tfdist_ext.launch.project.records import Record
 from tfdist_ext.launch.project.snapshot import Snapshot
 from tfdist_ext.launch.ssh import hosts
@@ -204,7 +204,7 @@ def from_flags(
     if arguments.copy:
         outputs = filter(None, (arguments.log_dir, arguments.report, checkpoints))
         copy = Snapshot(here, arguments.include or (), arguments.exclude or (), outputs)
-        roots = sources.import_roots(
+        roots = import_path.usual_roots(
             copy.entries, [snapshot.relative(here, path) for path in sys.path if path]
         )
     runs_script, label = script is not None, shlex.join(arguments.command if script else command)
@@ -225,7 +225,7 @@ def from_flags(
         started=time.time(),
         command=label,
         hosts=list(slots),
-        project=arguments.project or _project_of(here),
+        project=arguments.project or project_of(here),
         checkpoints=checkpoints
         and (checkpoints.rstrip("/") if "://" in checkpoints else os.path.normpath(checkpoints)),
         snapshot=copy.digest if copy else None,
@@ -264,7 +264,7 @@ def output_folder(arguments: argparse.Namespace, path: str | None) -> pathlib.Pa
     return pathlib.Path(relative if arguments.detach and entries.is_inside(relative) else path)
 
 
-def _project_of(here: pathlib.Path) -> str:
+def project_of(here: pathlib.Path) -> str:
     """Names a directory in the same way on a laptop and on each login node."""
     typed, home = pathlib.Path(_as_typed(here)), pathlib.Path.home()
     for path, top in ((here, home.resolve()), (typed, home)):

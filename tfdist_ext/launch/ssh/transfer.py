@@ -118,7 +118,12 @@ def fetch(
         connections[host].call("mark_fetched", results=marks)
 
     on_hosts(connections, mark)  # Without the marks, a host only keeps its copies for longer.
-    return _describe(done, results)
+    arrived, notes = _describe(done, results)
+    if outside := listings[leader]["outside"]:
+        notes.append(
+            f"{leader} also has {entries.listed(outside)}, outside the working directory. Copy that with scp"
+        )
+    return arrived, notes
 
 
 def choose(offered: Mapping[str, Mapping[str, Result]]) -> dict[str, dict[str, Result]]:
@@ -136,6 +141,10 @@ def _describe(done: delivery.Delivery, results: Mapping[str, Result]) -> tuple[s
         notes.append(
             f"did not overwrite {entries.listed(done.conflicts)}, which the job had not seen in this form. Its own "
             f"files are in {done.folder}"
+        )
+    if done.deleted:
+        notes.append(
+            f"deleted {entries.listed(done.deleted)}, which an earlier job had written and this one has removed"
         )
     if done.kept:
         notes.append(f"the job has removed {entries.listed(done.kept)} on its host, but not here")
