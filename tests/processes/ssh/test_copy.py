@@ -45,7 +45,7 @@ class Host:
     """Stands for a `Connection`."""
 
     def __init__(self):
-        self.files = host_files.HostFiles()
+        self.files = host_files.HostFiles(print)
 
     def call(self, kind, data=None, **arguments):
         arguments = json.loads(json.dumps(arguments)) | ({} if data is None else {"data": data})

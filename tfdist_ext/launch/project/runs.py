@@ -171,7 +171,7 @@ class Run:
         return [f"kept a copy of the files of job {job.id}, which were not fetched; see `tfdist-ext jobs`"]
 
 
-def entries_of(record: Record, store: Store) -> dict[str, Entry]:
+def entries_of(record: Record, store: Store) -> Mapping[str, Entry]:
     """Returns the snapshot of a job."""
     return store.entries(record.snapshot) if record.snapshot else {}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import os
 import pathlib
@@ -15,6 +16,9 @@ from typing import IO
 from tfdist_ext.launch.project import entries, state
 from tfdist_ext.launch.project.entries import Entry, Kind
 
+# A start reads the manifest of its own job and that of the previous one several times.
+_parsed = functools.lru_cache(maxsize=2)(entries.from_manifest)
+
 
 class Store:
     """The store of this host."""
@@ -24,9 +28,9 @@ class Store:
         self._partial: IO[bytes] | None = None
         self._received = hashlib.sha256()
 
-    def entries(self, snapshot: str) -> dict[str, Entry]:
+    def entries(self, snapshot: str) -> Mapping[str, Entry]:
         """Returns the entries of a snapshot."""
-        return entries.from_manifest(pathlib.Path(self._path(snapshot)).read_bytes())
+        return _parsed(pathlib.Path(self._path(snapshot)).read_bytes())
 
     def missing(self, snapshot: str) -> list[str]:
         """Returns the digests that a snapshot lacks; only its own while its manifest is missing."""

@@ -7,6 +7,7 @@ index records which files the launcher has, and so tells a job's results from it
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import os
 import pathlib
@@ -69,11 +70,14 @@ class Workspace:
 
     def __init__(self, folder: pathlib.Path, directory: pathlib.Path, checkpoints: str | None):
         self._file, self._root, self._checkpoints = folder / "index.json", str(directory), checkpoints
-        index = state.read(self._file)
+        self._index = index = state.read(self._file)
         self.job: str | None = index.get("job")
-        self._known = {name: _Known(Entry(*one[0]), *one[1:]) for name, one in index.get("known", {}).items()}
         # The stamps of the results that earlier jobs had left unfetched.
         self._inherited: dict[str, str] = index.get("inherited", {})
+
+    @functools.cached_property
+    def _known(self) -> dict[str, _Known]:
+        return {name: _Known(Entry(*one[0]), *one[1:]) for name, one in self._index.pop("known", {}).items()}
 
     def update(
         self,
@@ -148,7 +152,7 @@ class Workspace:
 
     def mark_fetched(self, results: Mapping[str, Result]) -> None:
         """Notes that a launcher has these versions."""
-        self._known |= {name: _Known(one.entry, one.stamp, self.job) for name, one in results.items()}
+        self._known.update({name: _Known(one.entry, one.stamp, self.job) for name, one in results.items()})
         self._save()
 
     def _remove_outdated(

@@ -52,8 +52,8 @@ class Agent:
     """
 
     def __init__(self, reader: int, writer: int):
-        self._host_files, self._grace_seconds = HostFiles(), 0.0
-        self._has_successor = False
+        self._host_files = HostFiles(lambda text: self._channel.send({"kind": "note", "text": text}))
+        self._grace_seconds, self._has_successor = 0.0, False
         self._calls: queue.SimpleQueue[tuple[Message, bytes] | None] = queue.SimpleQueue()
         self._timeout_seconds = environment.PATIENCE_SECONDS
         self._channel = Channel(

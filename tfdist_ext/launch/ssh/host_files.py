@@ -30,11 +30,15 @@ _POLL_SECONDS = 0.2
 class HostFiles:
     """Each public method, except `calls` and `installed_roots`, answers a call of the launcher.
 
+    Args:
+        notify: Shows a line on the launcher's host at once.
+
     Attributes:
         job: The job that this agent runs, or None.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, notify: Callable[[str], None]):
+        self._notify = notify
         self.job: JobFolder | None = None
         self._store = Store()
         self._receiving: IO[str] | None = None
@@ -118,7 +122,7 @@ class HostFiles:
             links: The links that must lead somewhere.
             shared_root: The launcher's directory, if this host sees it. The checkpoints are then stored there.
         """
-        record, started_at = self._record, time.monotonic()
+        record, started_at, has_notified = self._record, time.monotonic(), False
         while True:
             seconds = time.monotonic() - started_at
             awaits_ending = seconds < _BUSY_SECONDS + HANGUP_SECONDS
@@ -135,6 +139,9 @@ class HostFiles:
                         f"runs job {error.job.id} with the same --checkpoints. Pass another directory, or stop that "
                         "job with `tfdist-ext jobs stop`"
                     ) from None
+                if seconds >= _BUSY_SECONDS and not has_notified:
+                    has_notified = True
+                    self._notify(f"waiting for job {error.job.id}, which is ending and may still save")
                 time.sleep(_POLL_SECONDS)
         notes += run.check_out(record, at_home, origin)
         if shared_root and record.checkpoints:

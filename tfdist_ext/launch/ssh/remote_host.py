@@ -252,6 +252,9 @@ class RemoteHost:
         if message["kind"] == "stop":
             self._on_stop()
             return
+        if message["kind"] == "note":
+            say(f"{self.name}: {message['text']}")
+            return
         if message["kind"] != "report":
             self._tasks[message["task"]].receive(message, payload)
             return

@@ -117,7 +117,9 @@ def fetch(
         }
         connections[host].call("mark_fetched", results=marks)
 
-    on_hosts(connections, mark)  # Without the marks, a host only keeps its copies for longer.
+    on_hosts(
+        filter(offered.get, connections), mark
+    )  # Without the marks, a host only keeps its copies for longer.
     arrived, notes = _describe(done, results)
     if outside := listings[leader]["outside"]:
         notes.append(
