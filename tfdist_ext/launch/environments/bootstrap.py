@@ -7,7 +7,6 @@ import only the standard library.
 from __future__ import annotations
 
 import configparser
-import fcntl
 import json
 import os
 import pathlib
@@ -134,6 +133,8 @@ def run(purpose: str, command: Sequence[str], variables: Mapping[str, str]) -> s
 
 def create(archive: zipfile.ZipFile, variables: Mapping[str, str]) -> None:
     """Creates the environment that an archive of `Recipe.bundle` describes, unless it exists."""
+    import fcntl  # Windows imports this module too.
+
     plan = json.loads(archive.read("plan.json"))
     cache = variables.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     folder = pathlib.Path(cache, "tfdist_ext/environments", plan["key"])

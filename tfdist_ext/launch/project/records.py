@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-import fcntl
 import pathlib
 import re
 import secrets
 import time
 from typing import IO, Any
 
+from tfdist_ext import operating_system
 from tfdist_ext.launch.project import state
+
+if operating_system.IS_POSIX:
+    import fcntl
 
 _ID = re.compile(r"\d{8}-\d{6}-[0-9a-f]{4}")
 
