@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import pathlib
 import shutil
@@ -11,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import IO, Any
 
+from tfdist_ext import operating_system
 from tfdist_ext.launch.environments import install
 from tfdist_ext.launch.project import entries, import_path, runs, state
 from tfdist_ext.launch.project.records import JobFolder, Record
@@ -19,6 +19,9 @@ from tfdist_ext.launch.project.store import Store
 from tfdist_ext.launch.project.workspace import Result
 from tfdist_ext.launch.ssh.channel import Message
 from tfdist_ext.launch.supervision.decisions import HANGUP_SECONDS
+
+if operating_system.IS_POSIX:
+    import fcntl
 
 # Their list must fit into one message.
 MAX_RESULTS = 200_000

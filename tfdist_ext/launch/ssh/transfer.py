@@ -17,7 +17,7 @@ from tfdist_ext.launch.project.progress import Progress, amount
 from tfdist_ext.launch.project.snapshot import Snapshot
 from tfdist_ext.launch.project.workspace import Result
 from tfdist_ext.launch.ssh.connection import Connection, HostError, on_hosts, result_of
-from tfdist_ext.scripts.files import ranks
+from tfdist_ext.scripts.files import times
 
 # Messages in flight, each of about `entries.CHUNK_BYTES`.
 _WINDOW = 8
@@ -132,8 +132,8 @@ def choose(offered: Mapping[str, Mapping[str, Result]]) -> dict[str, dict[str, R
     """Returns the results to take from each host. Hosts with their own disks name one file after their own clocks."""
     chosen, taken = {}, set[str]()
     for host, results in offered.items():
-        chosen[host] = {name: one for name, one in results.items() if ranks.without_times(name) not in taken}
-        taken.update(map(ranks.without_times, results))
+        chosen[host] = {name: one for name, one in results.items() if times.without_times(name) not in taken}
+        taken.update(map(times.without_times, results))
     return chosen
 
 

@@ -17,15 +17,12 @@ import zlib
 from typing import Any
 
 from tfdist_ext.scripts.files import call_sites, paths
+from tfdist_ext.scripts.files.times import TIME, without_times
 
 _CHUNK_BYTES = 1 << 20
 _SOURCES = re.compile(
     rb"""TF_CONFIG|\.task_id\b|\.task\.index\b|worker_index|data_shard_id|Get_rank"""
     rb"""|(cluster|group|specification|resolve\(\))\.rank\b|["'](\w*RANK|SLURM_(PROC|NODE|LOCAL)ID|JOB_COMPLETION_INDEX)["']"""
-)
-# 12:00:00 with any separator, 20240101-120000, and Unix time; with their fractions.
-_TIME = re.compile(
-    r"(?<!\d)(\d\d[-:_.h]\d\d[-:_.m]\d\d|20\d{6}[-_T]?\d{4,12}|1\d{9,18})([-_.]\d{3}(\d{3})?)?(?!\d)"
 )
 
 
@@ -46,11 +43,6 @@ def _mentions_rank(file: str) -> bool:
         return bool(_SOURCES.search(re.sub(rb"(?m)^\s*#.*", b"", pathlib.Path(file).read_bytes())))
     except OSError:
         return False
-
-
-def without_times(path: str) -> str:
-    """Returns a `glob` pattern that matches a path at any time."""
-    return _TIME.sub("*", glob.escape(path))
 
 
 def on_leader(pattern: str, rank: int) -> list[str]:
@@ -82,7 +74,7 @@ def has_other_content(path: str, substitute: str, start: int) -> bool:
         own.seek(start)
         while chunk := own.read(_CHUNK_BYTES):
             if chunk != (expected := real.read(len(chunk))):
-                if _TIME.sub("", chunk.decode("latin-1")) != _TIME.sub("", expected.decode("latin-1")):
+                if TIME.sub("", chunk.decode("latin-1")) != TIME.sub("", expected.decode("latin-1")):
                     return not _are_equal_archives(path, substitute)
     return False
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from typing import TypedDict
 
-from tfdist_ext.scripts.files import guards, paths, ranks
+from tfdist_ext.scripts.files import guards, paths, times
 from tfdist_ext.scripts.files.call_sites import Site
 from tfdist_ext.scripts.files.native_writes import NativeWrites
 from tfdist_ext.scripts.files.outcomes import Outcome
@@ -220,8 +220,8 @@ class Replay:
 
     @functools.cached_property
     def patterns(self) -> frozenset[str]:
-        """The changed paths at any time; see `ranks.without_times`."""
-        return frozenset(map(ranks.without_times, self.changed))
+        """The changed paths at any time; see `times.without_times`."""
+        return frozenset(map(times.without_times, self.changed))
 
     def take(self, key: str, matches: Callable[[Outcome], bool] | None = None) -> Outcome | None:
         """Removes and returns the earliest matching outcome of a key, or returns None."""

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from tfdist_ext import errors
-from tfdist_ext.scripts.files import paths, ranks
+from tfdist_ext.scripts.files import paths, ranks, times
 from tfdist_ext.scripts.files.call_sites import Site
 from tfdist_ext.scripts.files.disks import Disks
 from tfdist_ext.scripts.files.outcomes import Outcome
@@ -263,7 +263,7 @@ class View:
         path, parent, rank = place.path, os.path.dirname(place.path), self.disks.rank
         if self.turn is None or self.overlay.covers(parent) or os.path.lexists(self.overlay.mirror(path)):
             return False
-        replay, pattern = self.replay(place.owner), ranks.without_times(path)
+        replay, pattern = self.replay(place.owner), times.without_times(path)
         changed = replay.patterns if replay else frozenset()
         if pattern in changed or not (os.path.isdir(parent) or paths.is_url(path)):
             return False
