@@ -358,6 +358,12 @@ def test_a_run_of_0_6_0_is_found_once_from_any_launcher(project, tmp_path):
     assert os.listdir(Job(project, "run-1").directory) == ["train.py"]
 
 
+def test_files_with_the_names_of_checkpoint_files_come_home(project):
+    results = {".run/editor.xml": "", "seed.json": "", "out/model.json": ""}
+    Job(project).writes({**results, "out/checkpoint-0000000005-ab/state": ""}).end().fetch()
+    assert read(project) == {"train.py": "1", **results}
+
+
 def test_directories_and_files_can_change_places(project):
     write(project, {"a/x": ""})
     job = Job(project).writes({"b/x": ""}).end()

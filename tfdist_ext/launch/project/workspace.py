@@ -14,7 +14,7 @@ import pathlib
 import re
 import shutil
 import stat
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from tfdist_ext.launch.project import entries, state
@@ -22,9 +22,9 @@ from tfdist_ext.launch.project.entries import Entry, Kind
 from tfdist_ext.launch.project.store import Store
 
 # The names of `checkpoint/format/layout.py`, whose import needs TensorFlow.
-_CHECKPOINT = re.compile(r"(checkpoint|\.draft|\.deleted|not-finite)-\d{10,}-[0-9A-Za-z]+|\.run")
-_BESIDE_CHECKPOINTS = re.compile(r"checkpoint|seed\.json|model\.json|\.owner.*")
+_CHECKPOINT = re.compile(r"(checkpoint|\.draft|\.deleted|not-finite)-\d{10,}-[0-9A-Za-z]+")
 _MODEL = re.compile(r"model-\d+(-[a-z]+-\d+)?")
+_BESIDE_CHECKPOINTS = re.compile(rf"(^|/)(checkpoint|seed\.json|\.owner[^/]*|{_MODEL.pattern}/model\.json)$")
 
 
 class Result(NamedTuple):
@@ -241,13 +241,14 @@ class Workspace:
                     folder, 0o700
                 )  # A job has protected it, but the next must be able to replace its files.
             children = entries.children(folder, is_top=not prefix)
-            names: Collection[str] = [] if with_checkpoints else [one.name for one in children]
-            holds_checkpoints |= prefix[:-1] == self._checkpoints or any(map(_CHECKPOINT.fullmatch, names))
+            if not with_checkpoints:
+                holds_checkpoints |= prefix[:-1] == self._checkpoints or any(
+                    map(_marks_checkpoints, children)
+                )
             for child in children:
                 name = prefix + child.name
-                if holds_checkpoints and not with_checkpoints:
-                    if _CHECKPOINT.fullmatch(child.name) or _BESIDE_CHECKPOINTS.fullmatch(child.name):
-                        continue
+                if holds_checkpoints and (_marks_checkpoints(child) or _BESIDE_CHECKPOINTS.search(name)):
+                    continue
                 if child.is_dir(follow_symlinks=False):
                     yield from visit(f"{name}/", holds_checkpoints and bool(_MODEL.fullmatch(child.name)))
                 elif name != self._checkpoints and (child.is_symlink() or child.is_file()):
@@ -257,3 +258,8 @@ class Workspace:
 
     def _save(self) -> None:
         state.write(self._file, {"job": self.job, "known": self._known, "inherited": self._inherited})
+
+
+def _marks_checkpoints(child: os.DirEntry[str]) -> bool:
+    # JetBrains' editors have a directory of that name.
+    return bool(_CHECKPOINT.fullmatch(child.name)) or (child.name == ".run" and child.is_file())
