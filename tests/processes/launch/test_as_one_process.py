@@ -28,7 +28,7 @@ command = [sys.executable, "task.py"]
 options = dict(rules=supervisor.Rules(), log_dir=pathlib.Path("."), as_one_process=True)
 if "elastic" in sys.argv:
     sys.exit(elastic.ElasticSupervisor(
-        command, LocalHosts(job.plan, pathlib.Path("hosts").absolute()), shape=shape, bounds=elastic.WorkerRange(1, 3),
+        command, LocalHosts(command, job, shape), shape=shape, bounds=elastic.WorkerRange(1, 3),
         restart_rules=supervisor.RestartRules(), **options,
     ).run())
 sys.exit(supervisor.Supervisor(command, functools.partial(job.plan, shape), **options).run())

@@ -176,7 +176,7 @@ def chain(link, length):
 )
 def test_excessive_input_is_a_usage_error(tmp_path, monkeypatch, capsys, words, content, cause):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(run, "_run_on_hosts", lambda *_: pytest.fail("The job would connect to its hosts."))
+    monkeypatch.setattr(run.SshJob, "check", lambda *_: pytest.fail("The job would connect to its hosts."))
     (tmp_path / "input").write_text(content)
     with pytest.raises(SystemExit, match="2"):
         command.main(words.split() if " -- " in words else [*words.split(), "--", "true"])

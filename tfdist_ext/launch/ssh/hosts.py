@@ -75,7 +75,7 @@ def _slots(entries: Iterable[tuple[str, re.Match[str]]], default_slots: int, sou
         if count > MAX_TASKS_PER_HOST or (found["slots"] == _SSH_PORT and found.re is _ENTRY):
             raise ValueError(
                 f"{place}: {count} is the number of workers on {shortened(found['name'])}, not a port. Set ports in "
-                f"~/.ssh/config. A host file can give a host up to {MAX_TASKS_PER_HOST} workers, as `NAME slots=N`"
+                f"~/.ssh/config. A host file takes `NAME slots=N`. The limit is {MAX_TASKS_PER_HOST} workers per host"
             )
         for name in _names(found["name"], place):
             slots[name] += count
