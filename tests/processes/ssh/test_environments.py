@@ -130,7 +130,7 @@ def test_a_package_that_no_index_has_is_one_error(desk, tmp_path, monkeypatch): 
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(ssh_lab.why_not() is not None, reason=f"{ssh_lab.why_not()}")
 def test_a_repository_trains_on_bare_hosts_and_outlives_its_launcher(one_process):  # noqa: F811
-    if subprocess.run([PYTHON, "-c", "import os; os.listdir()"], cwd=sys.prefix, user=1000).returncode:
+    if subprocess.run([PYTHON, "-c", f"import os; os.listdir({sys.prefix!r})"], user=1000).returncode:
         pytest.skip("the hosts' user cannot read this environment")
     hosts = ["one", "two", "three"]
     with ssh_lab.SshLab(["laptop", "office", *hosts]) as lab, contextlib.ExitStack() as stack:

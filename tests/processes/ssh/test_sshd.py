@@ -92,7 +92,7 @@ class Site:
         return not any("python" in command[0] or command[0] == "sleep" for command in commands if command)
 
     def copy_on(self, host):
-        (found,) = self.lab.disk(host).glob(".local/state/tfdist-ext/runs/*/work/*")
+        (found,) = self.lab.disk(host).glob(".local/state/tfdist-ext/runs/*/*/my *")
         return found
 
 

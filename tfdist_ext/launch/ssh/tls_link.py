@@ -23,7 +23,7 @@ class TlsLink:
 
     Args:
         connection: A connected socket, which the link owns.
-        secret: Known to both ends, and to nobody else.
+        secret: The shared secret from which both ends derive their certificate.
         protocol: `ssl.PROTOCOL_TLS_CLIENT` or `ssl.PROTOCOL_TLS_SERVER`.
     """
 
