@@ -14,8 +14,6 @@ py_library(
         "tfdist_ext/builds.py",
         "tfdist_ext/contracts.py",
         "tfdist_ext/daemon_threads.py",
-        "tfdist_ext/deprecated.py",
-        "tfdist_ext/deprecation.py",
         "tfdist_ext/errors.py",
         "tfdist_ext/events.py",
         "tfdist_ext/format_versions.py",

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from tfdist_ext import after_import, builds, deprecated, keras_import, lazy
+from tfdist_ext import after_import, builds, keras_import, lazy
 from tfdist_ext.run_records.recording import listener
 
 if TYPE_CHECKING:
@@ -150,8 +150,6 @@ def __getattr__(name: str) -> Any:
         raise ModuleNotFoundError(f"`tfdist_ext.{name}`: {builds.MISSING}", name=error.name) from None
 
 
-deprecated.install_import_paths()
-deprecated.add_module_aliases(__name__)
 after_import.call("keras.distribution", keras_import.prepare_distribution)
 after_import.call("keras", _protect_downloads)
 after_import.call("keras", _answer_liveness_probes)

@@ -10,8 +10,6 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tfdist_ext import deprecated
-
 Listener = Callable[[str, Mapping[str, Any]], None]
 
 # Held while listeners come or go, not while they are called: they may subscribe in turn.
@@ -63,7 +61,6 @@ def emit(name: str, /, **fields: Any) -> None:
         name: What happened, in the past tense where there is one, for instance `"worker_lost"`.
         **fields: The event's data; listeners must not change them.
     """
-    fields = deprecated.with_field_warnings(name, fields)
     for listener in _listeners:
         try:
             listener(name, fields)

@@ -11,12 +11,6 @@ from examples.click_ranking.train import MARGIN, NUM_TEST_ROWS
 from examples.time_to_quality import train
 from tfdist_ext.diagnostics import PolicyComparison
 
-FORMER_POLICY_NAMES = {
-    "bounded": "bounded 16, waiting",
-    "bounded, late dropped": "bounded 16, dropping",
-    "backup, requeued": "backup",
-}
-
 
 def main():
     """Parses the flags, trains under each policy, and reports."""
@@ -26,7 +20,7 @@ def main():
     parser.add_argument("--slow-worker", default="10x", metavar="FACTORx", help="how many times slower it is")
     parser.add_argument("--delay-ms", type=float, default=50.0, help="simulated time of a batch")
     parser.add_argument(
-        "--pushes", "--sets", type=int, default=936, help="batches of 64 examples that each policy applies"
+        "--pushes", type=int, default=936, help="batches of 64 examples that each policy applies"
     )
     parser.add_argument("--measure-every", type=float, default=0.5, help="seconds between evaluations")
     parser.add_argument(
@@ -38,7 +32,6 @@ def main():
     parser.add_argument(
         "--policies",
         nargs="+",
-        type=lambda name: FORMER_POLICY_NAMES.get(name, name),
         choices=policies,
         default=policies,
         metavar="POLICY",

@@ -74,8 +74,8 @@ def test_a_launched_job_ends_at_the_loss_of_the_comparison(tmp_path):
 
 @pytest.mark.full
 def test_only_one_device_and_bounded_policies_run_once_per_seed(tmp_path):
-    flags = "--workers 2 --sets 12 --delay-ms 2 --seeds 2 --target 0.6 --policies backup bounded".split()
-    results, _ = run(tmp_path, *flags)
+    flags = "--workers 2 --pushes 12 --delay-ms 2 --seeds 2 --target 0.6 --policies backup".split()
+    results, _ = run(tmp_path, *flags, "bounded 16, waiting")
     assert results["target"] == 0.6
     assert [(one["label"], one["seed"]) for one in results["runs"]] == [
         ("one device", 1),

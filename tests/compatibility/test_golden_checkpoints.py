@@ -49,7 +49,9 @@ def resume(
         assert result["restored_step"] == expected["restored_step"]
         assert result["rows_applied"] == expected["rows_applied"]
         if has_servers:
-            assert result["history"]["applied_sets"] == result["history"]["applied_pushes"] == [8, 16, 24]
+            assert (
+                result["history"]["applied_pushes"] == [8, 16, 24] and "applied_sets" not in result["history"]
+            )
     return results, expected
 
 

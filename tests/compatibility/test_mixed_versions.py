@@ -62,10 +62,10 @@ def test_parameter_servers(tmp_path):
     assert f"ConfigurationMismatchError: {mismatch(CHIEF, WORKER, '9.9.9')}" in done.stderr
 
 
-def test_a_task_that_reports_no_version_is_an_earlier_release():
+def test_a_task_that_reports_no_version_is_refused():
     with pytest.raises(tfdist_ext.ConfigurationMismatchError) as caught:
         task_versions.check_task_versions(CHIEF, [PS], lambda task: {"task": str(task)})
-    assert str(caught.value) == mismatch(CHIEF, PS, "0.2.0 or earlier")
+    assert str(caught.value) == mismatch(CHIEF, PS, "unknown")
 
 
 def test_a_plain_tensorflow_server_is_accepted(caplog):

@@ -12,7 +12,6 @@ import tensorflow as tf
 import tfdist_ext
 from tests import preloaded
 from tests.docs import api_pages, declarations, links
-from tfdist_ext import deprecated
 from tfdist_ext.cluster import environment
 from tfdist_ext.diagnostics.report import summary
 from tfdist_ext.run_records.analysis import trace
@@ -129,7 +128,7 @@ def test_every_event_is_in_the_reference_and_those_that_a_report_hears_are_emitt
     found = dict(emitted())
     assert listed.keys() == found.keys()
     assert {name: fields - listed[name] for name, fields in found.items() if fields - listed[name]} == {}
-    assert listed.keys() == {*listener.SUMMED, *listener.TOLD, *deprecated.EVENTS}
+    assert listed.keys() == {*listener.SUMMED, *listener.TOLD}
     assert {*summary.FAILURES, *trace.MARKS} <= listed.keys()
 
 

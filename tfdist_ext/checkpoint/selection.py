@@ -201,7 +201,7 @@ class Selection:
             return False
         self._unusable[record.path] = problem
         logging.warning("Skipping unusable checkpoint %s: %s", record.path, problem)
-        events.emit("checkpoint_passed_over", path=record.path, reason=problem, problem=problem)
+        events.emit("checkpoint_passed_over", path=record.path, reason=problem)
         return False
 
     def _local_record(self, proposal: dict[str, Any], record: CheckpointRecord | None) -> CheckpointRecord:

@@ -5,7 +5,6 @@ tasks compare their settings. Servers of parameter-server jobs are started, watc
 this folder does not import TensorFlow.
 """
 
-from tfdist_ext import deprecated
 from tfdist_ext.cluster.choice import StrategyChoice, Surroundings, choose
 from tfdist_ext.cluster.control import ping
 from tfdist_ext.cluster.in_process import in_process
@@ -41,5 +40,3 @@ __all__ = [
     "to_tf_config",
     "wait_for_tasks",
 ]
-
-deprecated.add_module_aliases(__name__)

@@ -103,11 +103,9 @@ def _digest(secret: str) -> str:
 def require_same_job(answer: Mapping[str, Any], other: str, own: str) -> None:
     """Raises `AuthenticationError` unless the answer of the task `other` shows that it belongs to this job."""
     has_secret = _job_id() is not None
-    if answer.get("error") == _UNKNOWN_COMMAND and has_secret:
-        difference = f"runs an earlier release of tfdist_ext than {own}, and cannot compare cluster secrets"
-    elif answer.get("error") != _OTHER_JOB:
+    if answer.get("error") != _OTHER_JOB:
         return
-    elif not answer.get("has_secret"):
+    if not answer.get("has_secret"):
         difference = f"has no cluster secret, but {own} has one"
     elif has_secret:
         difference = f"has a different cluster secret than {own}"
@@ -355,9 +353,7 @@ class Control:
                 self._identity["task"],
                 environment.CLUSTER_SECRET,
             )
-            refusal = {"error": _OTHER_JOB, "has_secret": self._job_id is not None}
-            # An earlier release sends no digest, and reports the version.
-            return json.dumps({**refusal, "tfdist_ext_version": own_version()}).encode()
+            return json.dumps({"error": _OTHER_JOB, "has_secret": self._job_id is not None}).encode()
         # These two do not show that the chief is running: it may still be starting, or a worker may be asking.
         if name == IDENTIFY:
             return json.dumps(self._identity).encode()

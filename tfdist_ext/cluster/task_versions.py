@@ -12,9 +12,6 @@ from tfdist_ext.cluster import control, preflight
 from tfdist_ext.cluster.specification import Task
 from tfdist_ext.daemon_threads import DaemonThread
 
-# Tasks report their version since 0.3.0.
-_UNREPORTED = "0.2.0 or earlier"
-
 
 def check_task_versions(
     chief: Task,
@@ -47,7 +44,7 @@ def check_task_versions(
         with contextlib.suppress(tf.errors.OpError):
             try:
                 identities[task] = ping(task)
-                versions[task] = identities[task].get("tfdist_ext_version", _UNREPORTED)
+                versions[task] = identities[task].get("tfdist_ext_version", "unknown")
             except tf.errors.InvalidArgumentError:
                 # A plain `tf.distribute.Server` runs none of this package's code, so it suits every version.
                 versions[task] = versions[chief]

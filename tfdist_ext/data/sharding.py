@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from tfdist_ext import deprecated
-
 
 def rows_per_replica(num_rows: int, num_replicas: int) -> list[int]:
     """Splits the rows of one global batch over the replicas, as evenly as whole rows allow.
@@ -32,6 +30,3 @@ def rows_per_replica(num_rows: int, num_replicas: int) -> list[int]:
         )
     quotient, remainder = divmod(num_rows, num_replicas)
     return [quotient + (replica_id < remainder) for replica_id in range(num_replicas)]
-
-
-deprecated.add_module_aliases(__name__)

@@ -26,10 +26,10 @@ from tfdist_ext.loop.loop import Loop
 from tfdist_ext.loop.participant import Participant
 from tfdist_ext.parameter_server import direct_updates
 from tfdist_ext.parameter_server.applying import apply_on_servers
-from tfdist_ext.parameter_server.old_log_keys import OldLogKeys
 from tfdist_ext.parameter_server.program import embedding, pulled
 from tfdist_ext.parameter_server.stability import StabilityWarning
 from tfdist_ext.parameter_server.step_functions import PredictFunction, TestFunction, TrainFunction
+from tfdist_ext.parameter_server.stored_columns import StoredColumns
 from tfdist_ext.parameter_server.worker_reader import WorkerReader
 
 
@@ -79,7 +79,7 @@ class ParameterServerHooks:
         return [
             _OnServers(self.strategy, loop),
             counters.SeedFollower(loop.model),
-            OldLogKeys(loop),
+            StoredColumns(loop),
             differences.Reporter(loop.model),
             StabilityWarning(loop.model, self.strategy),
         ]

@@ -17,7 +17,7 @@ import tensorflow as tf
 from absl import logging
 
 from tfdist_ext import cluster as clusters
-from tfdist_ext import compat, deprecated, errors
+from tfdist_ext import compat, errors
 from tfdist_ext.checkpoint.copies import hosts as copy_hosts
 from tfdist_ext.cluster import control, environment, protection, task_exit
 from tfdist_ext.cluster.reachability import outlast_outages, wait_for_tasks
@@ -170,7 +170,6 @@ class ParameterServerExtended(compat.ParameterServerExtended):
         return dataset
 
 
-@deprecated.with_aliases
 class ParameterServerStrategy(HookedStrategy, SavableStrategy, tf.distribute.ParameterServerStrategy):
     """Data-parallel, fault-tolerant training with variables on parameter servers (ps).
 

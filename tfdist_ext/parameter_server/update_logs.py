@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import keras
 
-from tfdist_ext import deprecated
 from tfdist_ext.parameter_server.strategy import ParameterServerStrategy
 
 
@@ -35,4 +34,3 @@ class UpdateLogs(keras.callbacks.Callback):
             staleness_max=total["age_max"] or 0,
             wait_seconds=total["waited_seconds"],
         )
-        deprecated.add_old_log_keys(logs)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tfdist_ext import deprecated, lazy
+from tfdist_ext import lazy
 
 if TYPE_CHECKING:
     from tfdist_ext.placement.apply.pinning import apply_plan as apply_plan
@@ -63,5 +63,3 @@ _HOMES = {
 }
 __all__ = [*_HOMES]
 __getattr__, __dir__ = lazy.public_names(__name__, _HOMES)
-
-deprecated.add_module_aliases(__name__)

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 import tensorflow as tf
 
-from tfdist_ext import compat, deprecated
+from tfdist_ext import compat
 from tfdist_ext.step.cores import Cores
 from tfdist_ext.step.padding import Padding
 from tfdist_ext.step.rules import Rule
@@ -72,7 +72,6 @@ class Recording:
 
 
 # `Final` and not frozen: a strategy's subclass may adjust the result of `state_of_this_replica`.
-@deprecated.with_aliases
 @dataclasses.dataclass
 class ReplicaState:
     """The place of one replica in the current step. Only its `recording` and its `capture` change.

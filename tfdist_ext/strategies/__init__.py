@@ -1,6 +1,5 @@
 """Distribution strategies and their helpers."""
 
-from tfdist_ext import deprecated
 from tfdist_ext.parameter_server.coordinator import ClusterCoordinator
 from tfdist_ext.parameter_server.lbfgs.sandblaster import Minimum, SandblasterLBFGS
 from tfdist_ext.parameter_server.program.delay_compensation import DelayCompensation
@@ -27,5 +26,3 @@ __all__ = [
     "scaled_settings",
     "strategy_from_environment",
 ]
-
-deprecated.add_module_aliases(__name__)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import keras
 import tensorflow as tf
 
-from tfdist_ext import compat, deprecated, errors
+from tfdist_ext import compat, errors
 from tfdist_ext.cluster import environment, from_tf_config, server
 from tfdist_ext.contracts import SavableStrategy
 from tfdist_ext.data.replicas import replica_values
@@ -27,7 +27,6 @@ from tfdist_ext.synchronous.steps.distributed_step import DistributedStep
 _Strategy: Any = tf.distribute.Strategy if TYPE_CHECKING else object
 
 
-@deprecated.with_aliases
 class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
     """Mixin of the public strategies: `run`, `reduce` and failures."""
 

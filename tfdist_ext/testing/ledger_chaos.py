@@ -10,7 +10,6 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from tfdist_ext import deprecated
 from tfdist_ext.update_policies import Apply, Batch, Dispatch, Leases, Ledger, Policy
 from tfdist_ext.update_policies.records import WHOLE
 
@@ -25,7 +24,6 @@ def require(condition: Any, sentence: str) -> None:
         raise PolicyConformanceError(sentence)
 
 
-@deprecated.with_aliases
 class LedgerChaos:
     """One ledger, its workers and the true dataset. Deterministic: the same seed does the same.
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from tfdist_ext import deprecated
 
-
-@deprecated.with_aliases
 class Handler(Protocol):
     """What a mesh calls, always under its engine's lock."""
 

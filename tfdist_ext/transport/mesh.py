@@ -12,7 +12,6 @@ from typing import Any
 
 from absl import logging
 
-from tfdist_ext import deprecated
 from tfdist_ext.transport import framing, records, relay, security, silence, topology
 from tfdist_ext.transport.addresses import Address
 from tfdist_ext.transport.arrivals import Arrivals
@@ -76,7 +75,6 @@ class Mesh:
         self._rank = identity.rank
         self._names = identity.task_names
         self._handler, self._expects_messages = handler, expects_messages
-        self._get_last_words = deprecated.last_words_of(handler)
         self._peer_timeout_seconds, self._connect_seconds = peer_timeout_seconds, math.inf
         self._states = {rank: _State.ALIVE for rank in range(len(addresses)) if rank != self._rank}
         self.arrivals = Arrivals(self._states)
@@ -469,7 +467,7 @@ class Mesh:
         self._closing_until = time.monotonic() + linger_seconds
         self._linger_seconds = linger_seconds
         # Before `closed`, which fails what is pending here: peers must learn how far this task really came.
-        last_words = self._get_last_words()
+        last_words = self._handler.last_words()
         self._handler.closed(None)
         if not self._formed.is_set() or self._formation.error is not None:
             return

@@ -120,7 +120,7 @@ class Accounts:
         """
         worker = self._state.workers[record.worker]
         assert worker.computing is record
-        worker.computing, worker.stalled = None, False
+        worker.computing = None
         self._state.changed(record.worker)
         if record.push_id not in self._state.unapplied:
             del self.pushes[record.push_id]

@@ -66,10 +66,9 @@ def _check_workers(state: State, accounts: Accounts) -> None:
     for index, worker in state.workers.items():
         computing = worker.computing
         assert worker.live or computing is None, f"worker {index} is dead and busy"
-        assert not worker.stalled or computing is not None, f"worker {index} is stalled without a push"
         if computing is not None:
             assert computing.worker == index and accounts.pushes[computing.push_id] is computing
-    live = [index for index, worker in state.workers.items() if worker.live and not worker.stalled]
+    live = [index for index, worker in state.workers.items() if worker.live]
     assert state.live() == live, "two accounts of who is there"
     assert state.free() == [index for index in live if state.workers[index].computing is None]
     known = {record.push_id for record in state.unapplied.values()}

@@ -14,7 +14,6 @@ import math
 import time
 from collections.abc import Callable, Collection, Sequence
 
-from tfdist_ext import deprecated
 from tfdist_ext.update_policies.accounts import Accounts
 from tfdist_ext.update_policies.arguments import require_choice, require_count
 from tfdist_ext.update_policies.damping import factor
@@ -28,7 +27,6 @@ from tfdist_ext.update_policies.state import PushRecord, State, Status, WorkerRe
 from tfdist_ext.update_policies.statistics import Statistics
 
 
-@deprecated.with_aliases
 class Ledger:
     """Tracks the pushes of parameter server training and enforces the update policy.
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import dataclasses
 from typing import NamedTuple
 
-from tfdist_ext import deprecated
-
 
 class Batch(NamedTuple):
     """The position-th batch (from 0) of a shard; its global index is position * num_shards + shard."""
@@ -25,7 +23,6 @@ class Part(NamedTuple):
     stop: int
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class Dispatch:
     """A worker starts to compute a push now.
@@ -68,7 +65,6 @@ class Verdict:
     reason: str = ""
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class AdmittedPush:
     """One push of a step.
@@ -94,7 +90,6 @@ class AdmittedPush:
     rows: int
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class Apply:
     """One step: sum these pushes in this order, and update once.
@@ -112,7 +107,6 @@ class Apply:
     unused: tuple[int, ...] = ()
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class DroppedPush:
     """A push that was not applied by decision of the policy.

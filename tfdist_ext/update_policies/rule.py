@@ -23,13 +23,11 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
-from tfdist_ext import deprecated
 from tfdist_ext.update_policies.damping import Damping
 from tfdist_ext.update_policies.records import Batch, Part
 from tfdist_ext.update_policies.state import PushRecord, State
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(frozen=True)
 class Choice:
     """A worker starts now.

@@ -14,7 +14,6 @@ import math
 import time
 from collections.abc import Callable, Mapping
 
-from tfdist_ext import deprecated
 from tfdist_ext.update_policies.leases import Leases
 from tfdist_ext.update_policies.records import Batch, Part
 from tfdist_ext.update_policies.speeds import Speeds
@@ -37,7 +36,6 @@ class Status(enum.Enum):
 _FINAL = (Status.APPLIED, Status.DROPPED, Status.LOST, Status.VOID)
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(eq=False)
 class PushRecord:
     """The life of one push.
@@ -89,7 +87,6 @@ class PushRecord:
         return self.status in (Status.ARRIVED, Status.HELD, Status.ADMITTED)
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(eq=False)
 class WorkerRecord:
     """What is known of one worker.
@@ -101,7 +98,6 @@ class WorkerRecord:
         cached_version: Version of the variables the worker has, None if it has none.
         num_batches_since_fetch: Batches computed on them.
         idle_since: When its last push came, None once it has the next one.
-        stalled: True from the deprecated `Ledger.lost_set` until that push arrives. The worker gets no work meanwhile.
     """
 
     live: bool = False
@@ -110,10 +106,8 @@ class WorkerRecord:
     cached_version: int | None = None
     num_batches_since_fetch: int = 0
     idle_since: float | None = None
-    stalled: bool = False
 
 
-@deprecated.with_aliases
 @dataclasses.dataclass(eq=False)
 class State:
     """All that a decision may depend on.
@@ -225,7 +219,7 @@ class State:
     def changed(self, worker: int) -> None:
         """Notes who is there and free; call it after every change of a worker's record."""
         record = self.workers[worker]
-        (self._live.add if record.live and not record.stalled else self._live.discard)(worker)
+        (self._live.add if record.live else self._live.discard)(worker)
         is_free = record.live and record.computing is None
         (self._free.add if is_free else self._free.discard)(worker)
 

@@ -42,14 +42,6 @@ def test_a_task_refuses_every_command_of_another_job(monkeypatch, of_server, of_
     assert heard == [control.ShutdownNotice()]
 
 
-def test_an_earlier_release_passes_only_without_a_secret(monkeypatch):
-    monkeypatch.setenv(environment.CLUSTER_SECRET, "")
-    control.require_same_job({"error": "unknown command"}, "ps:0", "chief:0")
-    monkeypatch.setenv(environment.CLUSTER_SECRET, FIRST)
-    with pytest.raises(errors.AuthenticationError, match="ps:0 runs an earlier release"):
-        control.require_same_job({"error": "unknown command"}, "ps:0", "chief:0")
-
-
 def test_a_chief_compares_secrets_with_a_real_server(monkeypatch):
     with processes.Job(chief=1, ps=1) as job:
         job.start("ps", cluster_secret=FIRST)

@@ -16,7 +16,6 @@ from typing import Any
 import keras
 from absl import logging
 
-from tfdist_ext import deprecated
 from tfdist_ext.checkpoint.format import plain_data
 from tfdist_ext.checkpoint.format.manifest import Piece
 from tfdist_ext.checkpoint.state import callback_code
@@ -217,7 +216,7 @@ class CallbackStates:
             if own["kind"] == "changed":
                 _set(callback, self._unchanged(name, own["state"]))
             if isinstance(callback, keras.callbacks.History):
-                deprecated.complete_history(callback.history)
+                _rename_counts(callback.history)
         for name, texts in self._edits.items():
             _set(self._callbacks[name], {key: plain_data.loads(text) for key, text in texts.items()})
         return notes
@@ -346,3 +345,11 @@ def _attributes(callback: Any, is_excluded: Callable[[object], bool]) -> Attribu
             if isinstance(value, (list, dict, set, tuple)) or not is_of_keras(callback):
                 found.unwritable.append(name)
     return found
+
+
+def _rename_counts(history: dict[str, list[Any]]) -> None:
+    """Converts the keys of `UpdateLogs` that releases up to 0.6.0 stored, alone or beside the current ones."""
+    for count in ("applied", "dropped", "lost") if "staleness_p50" in history else ():
+        old, new = history.pop(f"{count}_sets", []), history.get(f"{count}_pushes", [])
+        if old and len(new) < len(history["staleness_p50"]):
+            history[f"{count}_pushes"] = [*old, *new]

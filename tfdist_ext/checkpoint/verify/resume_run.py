@@ -42,7 +42,7 @@ class _Records:
     def heard(self, name: str, fields) -> None:
         """Notes the batches of an update on parameter servers."""
         if name == "step_applied":
-            self.rows.append([[*batch] for applied in fields["sets"] for batch in applied.batches])
+            self.rows.append([[*batch] for applied in fields["pushes"] for batch in applied.batches])
 
 
 class _Recorder(keras.callbacks.Callback):

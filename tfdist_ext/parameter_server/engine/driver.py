@@ -15,7 +15,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from tfdist_ext import compat, deprecated, errors, events
+from tfdist_ext import compat, errors, events
 from tfdist_ext.parameter_server.engine.active_workers import ActiveWorkers
 from tfdist_ext.parameter_server.engine.crew import Crew
 from tfdist_ext.parameter_server.engine.dispatcher import POLL_SECONDS, Dispatcher
@@ -376,7 +376,6 @@ class Driver(Dispatcher):
             pushes=apply.pushes,
             began=began,
             ended=ended,
-            sets=apply.pushes,
         )
         self._last_read = functools.partial(self._program.logs.read, outputs)
         return self._last_read
@@ -442,9 +441,7 @@ class Driver(Dispatcher):
                 self._release(dropped.batches)
             elif not dropped.requeued:
                 self._to_release.add(dropped.push_id)  # Its rows are counted when it comes.
-            fields = dataclasses.asdict(dropped)
-            events.emit("push_dropped", **fields)
-            events.emit("set_dropped", **deprecated.set_dropped_fields(fields))
+            events.emit("push_dropped", **dataclasses.asdict(dropped))
 
     def _forget(self, push_ids) -> None:
         for push_id in push_ids:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from tfdist_ext import deprecated, events
+from tfdist_ext import events
 from tfdist_ext.parameter_server.engine.push import TransferredBytes
 from tfdist_ext.parameter_server.engine.push_times import PushTimes
 from tfdist_ext.parameter_server.program.logs import read_times
@@ -39,13 +39,10 @@ class Publisher:
                 version, rows, began, ended = fields
                 pushes = tuple(AdmittedPush(row[0], row[1], (Batch(*row[2:4]),), *row[4:]) for row in rows)
                 began, ended = began + clock_offset, ended + clock_offset
-                events.emit(
-                    "step_applied", version=version, pushes=pushes, began=began, ended=ended, sets=pushes
-                )
+                events.emit("step_applied", version=version, pushes=pushes, began=began, ended=ended)
             elif kind == "dropped":
                 dropped = {**fields[0], "batches": tuple(Batch(*batch) for batch in fields[0]["batches"])}
                 events.emit("push_dropped", **dropped)
-                events.emit("set_dropped", **deprecated.set_dropped_fields(dropped))
         return num_updates
 
     def _arrived(

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from tfdist_ext import deprecated, events, process_exit
+from tfdist_ext import events, process_exit
 from tfdist_ext.run_records.analysis.slowdown import Slowdown, SlowdownWatch
 from tfdist_ext.run_records.recording.windows import Record, Windows
 
@@ -59,7 +59,6 @@ class Listener:
                 and fields["step"] % _STEPS_PER_SCHEDULE
             ):
                 return
-            fields = deprecated.without_old_fields(name, fields)
             if name == "strategy_made":
                 self.about = dict(fields)
             record = {"kind": name, "at": time.time(), "by": (self.about or {}).get("task"), **fields}
