@@ -1,5 +1,4 @@
-# Who may import whom: one py_library per folder of tfdist_ext, those below first.
-# tests/architecture compares every `deps` with the imports that the folder really makes.
+# One py_library per layer of tfdist_ext/_src, the lowest first. tests/architecture compares `deps` with the imports.
 
 load("@rules_python//python:defs.bzl", "py_binary", "py_library", "py_test")
 load("//:bazel/unit_test.bzl", "unit_test")
@@ -9,466 +8,158 @@ package(default_visibility = ["//visibility:private"])
 
 py_library(
     name = "base",
-    srcs = [
-        "tfdist_ext/after_import.py",
-        "tfdist_ext/builds.py",
-        "tfdist_ext/contracts.py",
-        "tfdist_ext/daemon_threads.py",
-        "tfdist_ext/errors.py",
-        "tfdist_ext/events.py",
-        "tfdist_ext/format_versions.py",
-        "tfdist_ext/graph_times.py",
-        "tfdist_ext/graph_walk.py",
-        "tfdist_ext/html_page.py",
-        "tfdist_ext/input_limits.py",
-        "tfdist_ext/json_input.py",
-        "tfdist_ext/keras_import.py",
-        "tfdist_ext/lazy.py",
-        "tfdist_ext/operating_system.py",
-        "tfdist_ext/process_exit.py",
-        "tfdist_ext/releases.py",
-        "tfdist_ext/strict_json.py",
-        "tfdist_ext/task_comparison.py",
-    ],
+    srcs = glob(["tfdist_ext/_src/base/**/*.py"]),
 )
 
 py_library(
-    name = "update_policies",
-    srcs = glob(["tfdist_ext/update_policies/**/*.py"]),
-    deps = [":base"],
-)
-
-py_library(
-    name = "compat",
-    srcs = glob(["tfdist_ext/compat/**/*.py"]),
+    name = "cluster",
+    srcs = glob(["tfdist_ext/_src/cluster/**/*.py"]),
     deps = [":base"],
 )
 
 py_library(
     name = "placement",
-    srcs = glob(["tfdist_ext/placement/**/*.py"]),
-    deps = [
-        ":base",
-        ":compat",
-    ],
+    srcs = glob(["tfdist_ext/_src/placement/**/*.py"]),
+    deps = [":base"],
 )
 
 py_library(
-    name = "step_analysis",
-    srcs = glob(["tfdist_ext/step_analysis/**/*.py"]),
+    name = "collectives",
+    srcs = glob(["tfdist_ext/_src/collectives/**/*.py"]),
     deps = [
         ":base",
-        ":compat",
-    ],
-)
-
-py_library(
-    name = "data",
-    srcs = glob(["tfdist_ext/data/**/*.py"]),
-    data = glob([
-        "tfdist_ext/data/*.csv.gz",
-        "tfdist_ext/data/*.npz",
-        "tfdist_ext/data/*.txt",
-    ], allow_empty = True),
-    deps = [
-        ":base",
-        ":compat",
-        ":step_analysis",
-        ":update_policies",
-    ],
-)
-
-py_library(
-    name = "cluster",
-    srcs = glob(["tfdist_ext/cluster/**/*.py"]),
-    deps = [
-        ":base",
-        ":compat",
-        ":data",
-        ":update_policies",
+        ":cluster",
     ],
 )
 
 py_library(
     name = "sharding",
-    srcs = glob(["tfdist_ext/sharding/**/*.py"]),
-    deps = [
-        ":cluster",
-        ":collectives",
-        ":compat",
-        ":step_analysis",
-    ],
-)
-
-py_library(
-    name = "loop",
-    srcs = glob(["tfdist_ext/loop/**/*.py"]),
+    srcs = glob(["tfdist_ext/_src/sharding/**/*.py"]),
     deps = [
         ":base",
-        ":compat",
+        ":cluster",
+        ":collectives",
     ],
 )
 
 py_library(
     name = "step",
-    srcs = glob(["tfdist_ext/step/**/*.py"]),
-    deps = [
-        ":base",
-        ":compat",
-        ":step_analysis",
-    ],
-)
-
-py_library(
-    name = "step_check",
-    srcs = glob(["tfdist_ext/step_check/**/*.py"]),
-    deps = [
-        ":cluster",
-        ":compat",
-        ":data",
-        ":keras_seams",
-        ":sharding",
-        ":step",
-        ":step_analysis",
-    ],
-)
-
-py_library(
-    name = "keras_seams",
-    srcs = glob(["tfdist_ext/keras_seams/**/*.py"]),
-    deps = [
-        ":base",
-        ":compat",
-        ":data",
-        ":loop",
-        ":sharding",
-        ":step",
-        ":step_analysis",
-    ],
-)
-
-py_library(
-    name = "transport",
-    srcs = glob(["tfdist_ext/transport/**/*.py"]),
+    srcs = glob(["tfdist_ext/_src/step/**/*.py"]),
     deps = [
         ":base",
         ":cluster",
+        ":sharding",
+    ],
+)
+
+py_library(
+    name = "data",
+    srcs = glob(["tfdist_ext/_src/data/**/*.py"]),
+    data = glob(["tfdist_ext/_src/data/digits.*"], exclude = ["**/*.py"]),
+    deps = [
+        ":base",
+        ":step",
     ],
 )
 
 py_library(
     name = "checkpoint",
-    srcs = glob(["tfdist_ext/checkpoint/**/*.py"]),
-    deps = [
-        ":base",
-        ":cluster",
-        ":compat",
-        ":data",
-        ":keras_seams",
-        ":loop",
-        ":sharding",
-        ":transport",
-    ],
-)
-
-py_library(
-    name = "testing",
-    srcs = glob(["tfdist_ext/testing/**/*.py"]),
-    deps = [
-        ":base",
-        ":cluster",
-        ":local_launch",
-        ":update_policies",
-    ],
-)
-
-py_library(
-    name = "batch",
-    srcs = glob(["tfdist_ext/batch/**/*.py"]),
-    deps = [
-        ":compat",
-        ":keras_seams",
-        ":step",
-        ":step_analysis",
-    ],
-)
-
-py_library(
-    name = "collectives",
-    srcs = glob(["tfdist_ext/collectives/**/*.py"]),
-    deps = [
-        ":base",
-        ":cluster",
-        ":compat",
-        ":transport",
-    ],
-)
-
-py_library(
-    name = "run_records",
-    srcs = glob(["tfdist_ext/run_records/**/*.py"]),
-    deps = [
-        ":base",
-        ":cluster",
-    ],
-)
-
-py_library(
-    name = "elastic",
-    srcs = glob(["tfdist_ext/elastic/**/*.py"]),
+    srcs = glob(["tfdist_ext/_src/checkpoint/**/*.py"]),
     deps = [
         ":base",
         ":cluster",
         ":collectives",
-        ":run_records",
-        ":transport",
-    ],
-)
-
-py_library(
-    name = "parameter_server",
-    srcs = glob(["tfdist_ext/parameter_server/**/*.py"]),
-    deps = [
-        ":base",
-        ":checkpoint",
-        ":cluster",
-        ":collectives",
-        ":compat",
         ":data",
-        ":elastic",
-        ":keras_seams",
-        ":loop",
-        ":optimizers",
-        ":placement",
-        ":run_records",
         ":sharding",
         ":step",
-        ":step_analysis",
-        ":step_check",
-        ":update_policies",
     ],
 )
 
 py_library(
     name = "synchronous",
-    srcs = glob(["tfdist_ext/synchronous/**/*.py"]),
+    srcs = glob(["tfdist_ext/_src/synchronous/**/*.py"]),
     deps = [
         ":base",
         ":checkpoint",
         ":cluster",
         ":collectives",
-        ":compat",
         ":data",
-        ":elastic",
-        ":keras_seams",
-        ":loop",
         ":placement",
-        ":run_records",
         ":sharding",
         ":step",
-        ":step_analysis",
-        ":step_check",
     ],
 )
 
 py_library(
-    name = "diagnostics",
-    srcs = glob(["tfdist_ext/diagnostics/**/*.py"]),
+    name = "parameter_server",
+    srcs = glob(["tfdist_ext/_src/parameter_server/**/*.py"]),
     deps = [
         ":base",
         ":checkpoint",
         ":cluster",
-        ":compat",
-        ":keras_seams",
-        ":parameter_server",
-        ":run_records",
-        ":step_check",
-        ":update_policies",
+        ":collectives",
+        ":data",
+        ":placement",
+        ":sharding",
+        ":step",
     ],
 )
 
 py_library(
     name = "layers",
-    srcs = glob(["tfdist_ext/layers/**/*.py"]),
+    srcs = glob(["tfdist_ext/_src/layers/**/*.py"]),
     deps = [
         ":base",
         ":collectives",
-        ":compat",
-        ":keras_seams",
         ":sharding",
         ":step",
-        ":step_analysis",
-        ":step_check",
         ":synchronous",
     ],
 )
 
 py_library(
-    name = "optimizers",
-    srcs = glob(["tfdist_ext/optimizers/**/*.py"]),
-    deps = [
-        ":compat",
-        ":sharding",
-    ],
-)
-
-py_library(
-    name = "memory",
-    srcs = glob(["tfdist_ext/memory/**/*.py"]),
-    deps = [
-        ":base",
-        ":compat",
-        ":layers",
-        ":sharding",
-        ":synchronous",
-    ],
-)
-
-py_library(
-    name = "strategies",
-    srcs = glob(["tfdist_ext/strategies/**/*.py"]),
-    deps = [
-        ":base",
-        ":cluster",
-        ":parameter_server",
-        ":synchronous",
-        ":tpu",
-    ],
-)
-
-py_library(
-    name = "tpu",
-    srcs = glob(["tfdist_ext/tpu/**/*.py"]),
-    deps = [
-        ":base",
-        ":compat",
-        ":data",
-        ":keras_seams",
-        ":loop",
-        ":sharding",
-        ":step",
-        ":step_analysis",
-        ":step_check",
-        ":synchronous",
-    ],
-)
-
-py_library(
-    name = "scripts",
-    srcs = glob(["tfdist_ext/scripts/**/*.py"]),
+    name = "tools",
+    srcs = glob(["tfdist_ext/_src/tools/**/*.py"]),
     deps = [
         ":base",
         ":checkpoint",
         ":cluster",
         ":collectives",
-        ":compat",
         ":data",
-        ":keras_seams",
-        ":loop",
-        ":strategies",
+        ":layers",
+        ":parameter_server",
+        ":sharding",
+        ":step",
         ":synchronous",
-        ":tpu",
-        ":update_policies",
     ],
 )
 
-py_library(
-    name = "experimental",
-    srcs = glob(["tfdist_ext/experimental/**/*.py"]),
-    deps = [
-        ":base",
-        ":strategies",
-    ],
-)
-
-# The part of launch/ that `tfdist_ext.notebook_launcher` needs. The rest imports the top of the package.
-py_library(
-    name = "local_launch",
-    srcs = glob([
-        "tfdist_ext/launch/__init__.py",
-        "tfdist_ext/launch/forks/*.py",
-        "tfdist_ext/launch/local_job.py",
-        "tfdist_ext/launch/lone_training.py",
-        "tfdist_ext/launch/notebook/*.py",
-        "tfdist_ext/launch/plan.py",
-        "tfdist_ext/launch/supervision/*.py",
-        "tfdist_ext/launch/tuning/__init__.py",
-        "tfdist_ext/launch/tuning/host.py",
-        "tfdist_ext/launch/tuning/settings.py",
-    ]),
-    deps = [
-        ":base",
-        ":cluster",
-        ":compat",
-    ],
-)
-
-# The names at the top of the package, loaded when they are first used.
+# The public modules.
 py_library(
     name = "tfdist_ext",
-    srcs = [
-        "tfdist_ext/__init__.py",
-        "tfdist_ext/cluster_resolver.py",
-        "tfdist_ext/coordinator.py",
-    ],
+    srcs = glob(["tfdist_ext/**/*.py"], exclude = ["tfdist_ext/_src/*/**/*.py"]),
     data = ["tfdist_ext/py.typed"],
     visibility = ["//visibility:public"],
     deps = [
         ":base",
-        ":batch",
         ":checkpoint",
         ":cluster",
         ":collectives",
         ":data",
-        ":diagnostics",
-        ":elastic",
-        ":experimental",
         ":layers",
-        ":local_launch",
-        ":memory",
-        ":optimizers",
+        ":parameter_server",
         ":placement",
-        ":run_records",
         ":sharding",
-        ":strategies",
+        ":step",
         ":synchronous",
-        ":testing",
-        ":transport",
-        ":update_policies",
+        ":tools",
     ],
 )
 
-py_library(
+alias(
     name = "launch",
-    srcs = glob(["tfdist_ext/launch/**/*.py"], exclude = [
-        "tfdist_ext/launch/__init__.py",
-        "tfdist_ext/launch/forks/*.py",
-        "tfdist_ext/launch/local_job.py",
-        "tfdist_ext/launch/lone_training.py",
-        "tfdist_ext/launch/notebook/*.py",
-        "tfdist_ext/launch/plan.py",
-        "tfdist_ext/launch/supervision/*.py",
-        "tfdist_ext/launch/tuning/__init__.py",
-        "tfdist_ext/launch/tuning/host.py",
-        "tfdist_ext/launch/tuning/settings.py",
-    ]),
+    actual = ":tfdist_ext",
     visibility = ["//visibility:public"],
-    deps = [
-        ":base",
-        ":checkpoint",
-        ":cluster",
-        ":collectives",
-        ":compat",
-        ":data",
-        ":diagnostics",
-        ":keras_seams",
-        ":local_launch",
-        ":run_records",
-        ":scripts",
-        ":strategies",
-        ":tfdist_ext",
-        ":update_policies",
-    ],
 )
 
 py_binary(
@@ -477,178 +168,59 @@ py_binary(
     legacy_create_init = False,
     main = "bazel/run_command.py",
     visibility = ["//visibility:public"],
-    deps = [":launch"],
-)
-
-# The fixtures of all tests, and the least with which `import tfdist_ext` works.
-py_library(
-    name = "test_support",
-    testonly = True,
-    srcs = [
-        "conftest.py",
-        "tests/__init__.py",
-        "tests/durations.py",
-        "tests/fake_time.py",
-        "tests/four_devices.py",
-        "tests/shards.py",
-        "tests/tiers.py",
-        "tests/timeouts.py",
-        "tests/unit/__init__.py",
-        "tfdist_ext/__init__.py",
-        "tfdist_ext/launch/forks/fork_server.py",
-    ] + glob(["tests/preloaded/**/*.py"]),
-    data = ["pyproject.toml"],
-    deps = [
-        ":base",
-        ":cluster",
-        ":run_records",
-    ],
+    deps = [":tfdist_ext"],
 )
 
 py_test(
     name = "sandbox_test",
     size = "small",
-    srcs = ["bazel/sandbox_test.py"],
+    srcs = [
+        "bazel/sandbox_test.py",
+        "tfdist_ext/__init__.py",
+        "tfdist_ext/_src/__init__.py",
+        "tfdist_ext/_src/tools/__init__.py",
+        "tfdist_ext/_src/tools/keras_import.py",
+        "tfdist_ext/_src/tools/startup.py",
+    ],
     legacy_create_init = False,
-    deps = [":test_support"],
+    deps = [":cluster"],
 )
 
-unit_test(
-    name = "checkpoint_test",
-    helpers = glob([
-        "tests/compatibility/__init__.py",
-        "tests/compatibility/golden/**",
-        "tests/compatibility/test_golden_checkpoints.py",
-        "tests/single_host/__init__.py",
-        "tests/single_host/conftest.py",
-    ]),
-    deps = [":launch"],
+# Tests share helpers across layers, and some compare the examples and the manual with the code.
+filegroup(
+    name = "test_files",
+    testonly = True,
+    srcs = glob([
+        "*.md",
+        "benchmarks/**/*.py",
+        "conftest.py",
+        "docs/**/*.md",
+        "examples/**/*.py",
+        "pyproject.toml",
+        "tests/**",
+    ], exclude = ["**/__pycache__/**"]),
 )
 
-unit_test(
-    name = "cluster_test",
-    deps = [":launch"],
-)
+unit_test(name = "base_test")
 
-unit_test(
-    name = "collectives_test",
-    deps = [":collectives"],
-)
+unit_test(name = "cluster_test")
 
-unit_test(
-    name = "compat_test",
-    deps = [
-        ":cluster",
-        ":compat",
-        ":loop",
-    ],
-)
+unit_test(name = "placement_test")
 
-unit_test(
-    name = "data_test",
-    deps = [
-        ":checkpoint",
-        ":data",
-        ":parameter_server",
-        ":synchronous",
-    ],
-)
+unit_test(name = "collectives_test")
 
-unit_test(
-    name = "diagnostics_test",
-    deps = [":launch"],
-)
+unit_test(name = "sharding_test")
 
-unit_test(
-    name = "elastic_test",
-    deps = [":elastic"],
-)
+unit_test(name = "step_test")
 
-unit_test(
-    name = "keras_seams_test",
-    helpers = [
-        "tests/one_device.py",
-        "tests/single_host/__init__.py",
-        "tests/single_host/optimizer_arguments.py",
-        "tests/single_host/oracle.py",
-    ],
-    deps = [":tfdist_ext"],
-)
+unit_test(name = "data_test")
 
-unit_test(
-    name = "loop_test",
-    deps = [":tfdist_ext"],
-)
+unit_test(name = "checkpoint_test")
 
-unit_test(
-    name = "parameter_server_test",
-    helpers = ["tests/unit/elastic/test_eviction.py"],
-    deps = [":parameter_server"],
-)
+unit_test(name = "synchronous_test")
 
-unit_test(
-    name = "placement_test",
-    deps = [":placement"],
-)
+unit_test(name = "parameter_server_test")
 
-unit_test(
-    name = "run_records_test",
-    deps = [":run_records"],
-)
+unit_test(name = "layers_test")
 
-unit_test(
-    name = "scripts_test",
-    deps = [":launch"],
-)
-
-unit_test(
-    name = "sharding_test",
-    deps = [
-        ":layers",
-        ":optimizers",
-        ":sharding",
-        ":strategies",
-    ],
-)
-
-unit_test(
-    name = "step_test",
-    deps = [":step"],
-)
-
-unit_test(
-    name = "step_analysis_test",
-    deps = [
-        ":batch",
-        ":step_analysis",
-    ],
-)
-
-unit_test(
-    name = "strategies_test",
-    deps = [":strategies"],
-)
-
-unit_test(
-    name = "synchronous_test",
-    deps = [":strategies"],
-)
-
-unit_test(
-    name = "testing_test",
-    deps = [":testing"],
-)
-
-unit_test(
-    name = "transport_test",
-    deps = [":transport"],
-)
-
-unit_test(
-    name = "update_policies_test",
-    helpers = ["benchmarks/ledger_simulation.py"],
-    deps = [
-        ":testing",
-        ":update_policies",
-    ],
-)
+unit_test(name = "tools_test")

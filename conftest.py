@@ -10,9 +10,9 @@ import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers
 
-from tests import preloaded, tiers
+from tests.support import preloaded, tiers
 
-pytest_plugins = ["tests.durations", "tests.timeouts"]
+pytest_plugins = ["tests.support.durations", "tests.support.timeouts"]
 
 # No result depends on speed or chance. `--hypothesis-profile random` searches with new examples.
 hypothesis.settings.register_profile(
@@ -48,7 +48,7 @@ def private_state_directory(tmp_path_factory):
 
 @pytest.fixture
 def preloaded_python():
-    """Python programs that a test starts do not import TensorFlow each for itself; see tests/preloaded."""
+    """Python programs that a test starts do not import TensorFlow each for itself; see tests/support/preloaded."""
     with preloaded.everywhere():
         yield
 

@@ -6,9 +6,7 @@ import re
 import setuptools
 
 ROOT = pathlib.Path(__file__).parent
-VERSION = re.search(r'^__version__ = "([^"]+)"', (ROOT / "tfdist_ext/__init__.py").read_text(), re.MULTILINE)[
-    1
-]
+VERSION = re.search(r'VERSION = "(.+)"', (ROOT / "tfdist_ext/_src/base/package.py").read_text())[1]
 # The builds of TensorFlow write the same files, so that two of them in one environment break each other: whoever
 # installs this package says which one, or has one.
 CPU = ["tensorflow>=2.20,<2.23"]
@@ -46,6 +44,7 @@ DOCS = ["furo>=2025.12.19", "myst-nb>=1.4", "myst-parser>=4.0", "sphinx>=8.0", "
 # The tools alone, for an environment with a build of TensorFlow of its own.
 TEST_TOOLS = [
     "hypothesis>=6.135",
+    "import-linter>=2.18",
     # For the TPU emulator, which needs 0.10; older versions only let NumPy 1.26 be installed.
     # Without `jax`, which TensorFlow would import in every process.
     "jaxlib>=0.7,<0.11",
@@ -86,7 +85,7 @@ setuptools.setup(
     packages=setuptools.find_namespace_packages(include=["tfdist_ext", "tfdist_ext.*"]),
     package_data={
         "tfdist_ext": ["py.typed"],
-        "tfdist_ext.data": ["*.npz", "*.csv", "*.csv.gz", "*.txt"],
+        "tfdist_ext._src.data": ["*.csv.gz", "*.txt"],
     },
     python_requires=">=3.11",
     install_requires=[
@@ -120,7 +119,7 @@ setuptools.setup(
         "test_tools": TEST_TOOLS,
         "dev": [*TEST, "build>=1.0", "pre-commit>=3.0"],
     },
-    entry_points={"console_scripts": ["tfdist-ext = tfdist_ext.launch.command:main"]},
+    entry_points={"console_scripts": ["tfdist-ext = tfdist_ext.__main__:main"]},
     classifiers=[
         "License :: OSI Approved :: Apache Software License",
         "Operating System :: POSIX :: Linux",

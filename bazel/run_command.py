@@ -1,14 +1,11 @@
-"""The entry point of `bazel run //:tfdist-ext`.
-
-`launch/command.py` cannot be the script, because its neighbors, such as `inspect.py`, would hide standard modules.
-"""
+"""The entry point of `bazel run //:tfdist-ext`."""
 
 import os
 import pathlib
 import sys
 
 import tfdist_ext
-from tfdist_ext.launch import command
+from tfdist_ext._src.tools.launch.commands import command
 
 if __name__ == "__main__":
     # Tasks import the same files, and relative paths refer to the folder in which Bazel was called.

@@ -5,6 +5,6 @@ import importlib.util
 import tfdist_ext
 
 if __name__ == "__main__":
-    names = ["cluster", "cluster_resolver", "transport"]
+    names = ["_src.cluster", "_src.collectives", "cluster"]
     found = [name for name in names if importlib.util.find_spec(f"{tfdist_ext.__name__}.{name}")]
-    assert found == ["cluster"], found
+    assert found == ["_src.cluster"], found

@@ -1,24 +1,21 @@
-"""Runs a folder of tests/unit with pytest."""
+"""Runs the tests of a layer with pytest."""
 
 load("@rules_python//python:defs.bzl", "py_test")
 
-def unit_test(name, deps, helpers = []):
-    """Declares the test target of one folder.
+def unit_test(name):
+    """Declares a target for the `quick` and `ci` tests of a layer that start no other processes.
 
     Args:
-        name: The folder's name followed by `_test`.
-        deps: The libraries that the tests use.
-        helpers: The files outside of the folder that they import or read.
+        name: The layer's name followed by `_test`.
     """
-    folder = "tests/unit/" + name[:-len("_test")]
     py_test(
         name = name,
         size = "medium",
-        timeout = "long",
+        timeout = "eternal",
         srcs = ["bazel/run_pytest.py"],
         main = "bazel/run_pytest.py",
-        args = [folder],
-        data = native.glob([folder + "/**"], exclude = ["**/__pycache__/**"]) + helpers,
+        args = ["tests/" + name[:-len("_test")], "--tier=quick", "--tier=ci", "-m", "'not processes'"],
+        data = [":test_files"],
         legacy_create_init = False,
-        deps = deps + [":test_support"],
+        deps = [":tfdist_ext"],
     )

@@ -20,7 +20,8 @@ import tfdist_ext
 from benchmarks.machine import write_results
 from benchmarks.parameter_server_contestants import OurLoop
 from benchmarks.parameter_server_delays import delayed_data, sleeping, small_model
-from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Leases, Ledger, Policy, Synchronous
+from tfdist_ext._src.parameter_server.update_policies.ledger import Ledger
+from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Leases, Policy, Synchronous
 
 NUM_PS = 4
 CLUSTERS = (4, 16, 64)

@@ -126,7 +126,7 @@ def time_small(
         os.sched_setaffinity(0, {cores[rank % len(cores)]})
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     with (
-        mock.patch("tfdist_ext.transport.bulk._this_host", lambda: None)
+        mock.patch("tfdist_ext._src.collectives.transport.bulk._this_host", lambda: None)
         if uses_tcp
         else contextlib.nullcontext()
     ):

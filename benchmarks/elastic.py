@@ -29,7 +29,7 @@ def measure(workload: str, num_workers: int, kill_step: int, *, is_elastic: bool
     flags = (
         ["--elastic", f"{num_workers - 1}:{num_workers}"] if is_elastic else ["--workers", str(num_workers)]
     )
-    launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run", *flags, "--max-restarts", "1"]
+    launcher = [sys.executable, "-m", "tfdist_ext", "run", *flags, "--max-restarts", "1"]
     with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as output:
         task = [sys.executable, "-m", "benchmarks.elastic_task", workload, folder, str(kill_step)]
         command = [*launcher, "--restart-backoff-seconds", "0", "--", *task]

@@ -16,8 +16,8 @@ import keras
 import tfdist_ext
 from benchmarks.scaling import keras_task
 from benchmarks.scaling.workloads import WORKLOADS
+from tfdist_ext._src.collectives.transport import links, packets
 from tfdist_ext.checkpoint import EverySteps, TrainingCheckpointManager, TrainingState
-from tfdist_ext.transport import links, packets
 
 
 def _count_messages(totals: dict[str, int]) -> None:

@@ -96,7 +96,7 @@ def main() -> None:
     launcher = [
         sys.executable,
         "-m",
-        "tfdist_ext.launch.command",
+        "tfdist_ext",
         "run",
         "--workers",
         str(options.shards),

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from benchmarks.machine import write_results
-from tfdist_ext.cluster.cpus import num_cpus
+from tfdist_ext._src.cluster.host.cpus import num_cpus
 from tfdist_ext.testing import WorkerGroup, start_group
 
 MEGABYTES = (0.5, 8.0, 34.0)

@@ -10,8 +10,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext.cluster import environment
-from tfdist_ext.launch.step_times import StepTimes
+from tfdist_ext._src.cluster import environment
+from tfdist_ext._src.tools.launch.demo.step_times import StepTimes
 
 NUM_INPUTS = 64
 NUM_CLASSES = 10

@@ -2,7 +2,7 @@
 
     python -m benchmarks.gpu_counts
 
-The emulator of tests/gpu has TensorFlow's real placement, copies and collectives, but not the speed of a GPU, so there
+The GPU emulator has TensorFlow's real placement, copies and collectives, but not the speed of a GPU, so there
 are no times. Counts are per GPU and step, from the first worker. The dense model has eight layers of 1,024 units and
 Adam; the table model looks up two IDs and runs two steps per execution. TensorFlow's workers are given the option for
 NCCL, without which they sum through host memory.
@@ -24,11 +24,11 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.machine import write_results
-from tests.gpu import emulator
-from tfdist_ext.cluster.ports import ReservedPorts
+from tests.support import gpu_emulator as emulator
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
 
 if TYPE_CHECKING:
-    from tests.gpu.emulator.traffic import Event
+    from tests.support.gpu_emulator.traffic import Event
 
 _BATCH_SIZE, _NUM_CALLS, _NUM_TABLE_ROWS = 8, 3, 99
 _TIMEOUT_SECONDS = 900
@@ -100,7 +100,7 @@ _CASES = {
 
 def count(events: Sequence[Event], num_steps: int, weight_bytes: int) -> dict[str, float | None]:
     """Returns the columns for the events of one process, in which all GPUs together ran `num_steps` steps."""
-    from tests.gpu.emulator import traffic
+    from tests.support.gpu_emulator import traffic
 
     nccl = [event for event in events if event.kind == "nccl"]
     copied_bytes = sum(event.bytes for event in events if event.kind == "to peer")
@@ -180,7 +180,7 @@ def _model_and_data(library: str, case: Case, strategy: Any, width: int) -> tupl
 
 
 def _events_of_fit(model: Any, data: Any) -> list[Event]:
-    from tests.gpu.emulator import traffic
+    from tests.support.gpu_emulator import traffic
 
     second_call = traffic.OfStep(model.steps_per_execution)
     model.fit(data, callbacks=[second_call], shuffle=False, verbose=0)
@@ -190,7 +190,7 @@ def _events_of_fit(model: Any, data: Any) -> list[Event]:
 def _events_of_custom_loop(model: Any, data: Any, jit_compile: bool) -> list[Event]:
     import tensorflow as tf
 
-    from tests.gpu.emulator import traffic
+    from tests.support.gpu_emulator import traffic
 
     strategy = model.distribute_strategy
     with strategy.scope():

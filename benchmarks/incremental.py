@@ -87,7 +87,7 @@ def run_job(family: str, options: argparse.Namespace) -> dict[str, Any]:
         command = [
             sys.executable,
             "-m",
-            "tfdist_ext.launch.command",
+            "tfdist_ext",
             "run",
             *shape,
             str(options.shards),

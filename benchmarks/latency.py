@@ -17,7 +17,7 @@ import sys
 import time
 
 from benchmarks.machine import write_results
-from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
 from tfdist_ext.collectives import ProcessGroup
 from tfdist_ext.errors import PeerLostError
 
@@ -64,9 +64,7 @@ def detection_seconds(signum: signal.Signals) -> float:
 def help_seconds() -> float:
     """Returns the run time of `tfdist-ext --help`."""
     began = time.monotonic()
-    subprocess.run(
-        [sys.executable, "-m", "tfdist_ext.launch.command", "--help"], check=True, capture_output=True
-    )
+    subprocess.run([sys.executable, "-m", "tfdist_ext", "--help"], check=True, capture_output=True)
     return time.monotonic() - began
 
 

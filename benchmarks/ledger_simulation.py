@@ -8,7 +8,9 @@ import math
 import random
 from collections.abc import Callable
 
-from tfdist_ext.update_policies import Dispatch, Leases, Ledger
+from tfdist_ext._src.parameter_server.update_policies.ledger import Ledger
+from tfdist_ext._src.parameter_server.update_policies.records import Dispatch
+from tfdist_ext.update_policies import Leases
 
 
 @dataclasses.dataclass

@@ -40,8 +40,8 @@ _TIMEOUT_SECONDS = 300.0
 def _build_step(group: Any, dtype: str | None) -> Callable[..., Any]:
     import tensorflow as tf
 
-    from tfdist_ext.collectives.host_ops import HostCollectives
-    from tfdist_ext.collectives.rounded_sums import RoundedSums
+    from tfdist_ext._src.collectives.host_ops import HostCollectives
+    from tfdist_ext._src.collectives.rounded_sums import RoundedSums
 
     host = HostCollectives(group, _BYTES_PER_PACK, lambda error: None)
     if dtype is None:

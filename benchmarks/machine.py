@@ -7,7 +7,7 @@ import pathlib
 from collections.abc import Sequence
 from typing import Any
 
-from tfdist_ext.launch.machine import describe_machine
+from tfdist_ext._src.tools.launch.checks.machine import describe_machine
 
 
 def write_results(path: str | pathlib.Path, results: Sequence[dict[str, Any]]) -> None:

@@ -25,13 +25,13 @@ from typing import Any
 
 import numpy as np
 
-from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
+from tfdist_ext._src.collectives.elastic.generation import Generation, Limits
+from tfdist_ext._src.collectives.elastic.rendezvous import Rendezvous
+from tfdist_ext._src.collectives.elastic.session import Session
+from tfdist_ext._src.collectives.elastic.waiting import Waiting
+from tfdist_ext._src.collectives.transport import links, packets
 from tfdist_ext.collectives import ProcessGroup
-from tfdist_ext.elastic.generation import Generation, Limits
-from tfdist_ext.elastic.rendezvous import Rendezvous
-from tfdist_ext.elastic.session import Session
-from tfdist_ext.elastic.waiting import Waiting
-from tfdist_ext.transport import links, packets
 
 PHASES = ("start", "broadcast", "all-reduce", "small all-reduce", "idle", "regroup")
 PAYLOAD_BYTES = 4 << 20

@@ -74,7 +74,7 @@ def measure(num_workers: int, num_ps: int, cases: Sequence[str], *, quick: bool 
         output = pathlib.Path(folder, "output.txt")
         program = [sys.executable, "-m", PROGRAM, "--results", str(results), "--cases", *cases]
         shape = ["--chief", "--workers", str(num_workers), "--ps", str(num_ps), "--worker-restarts", "0"]
-        launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run", *shape, "--", *program]
+        launcher = [sys.executable, "-m", "tfdist_ext", "run", *shape, "--", *program]
         with output.open("wb") as file:
             code = subprocess.call(
                 [*launcher, *(["--quick"] if quick else [])], stdout=file, stderr=subprocess.STDOUT

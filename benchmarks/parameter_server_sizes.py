@@ -26,9 +26,10 @@ import tfdist_ext
 from benchmarks.parameter_server_delays import sleeping
 from benchmarks.parameter_server_models import BATCH_SIZE, STEPS_PER_EXECUTION
 from tfdist_ext import events
-from tfdist_ext.cluster import Task, control
-from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.cluster.server import start_server
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
+from tfdist_ext._src.cluster.servers import control
+from tfdist_ext._src.cluster.servers.server import start_server
+from tfdist_ext.cluster import Task
 
 SLEEP_SECONDS = 0.2
 _RESULT = "result "

@@ -26,7 +26,7 @@ import tfdist_ext
 from benchmarks.machine import write_results
 from examples.click_ranking.criteo import parquet_columns, tsv
 from examples.click_ranking.criteo.columns import NAMES, NUM_CATEGORIES, NUM_COUNTS, NUM_NUMBERS
-from tfdist_ext.data.replicas import early_split
+from tfdist_ext._src.data.replicas import early_split
 
 _NUM_WORKERS = 4
 _VOCABULARY = 100_000

@@ -21,9 +21,9 @@ import tensorflow as tf
 
 from benchmarks.machine import write_results
 from tfdist_ext import placement
-from tfdist_ext.placement.layers import dry_run, planning
-from tfdist_ext.placement.layers.units import Units
-from tfdist_ext.placement.report.explanation import local_machine
+from tfdist_ext._src.placement.layers import dry_run, planning
+from tfdist_ext._src.placement.layers.units import Units
+from tfdist_ext._src.placement.report.explanation import local_machine
 
 _SHARE = 0.7
 

@@ -21,9 +21,9 @@ import time
 from collections.abc import Sequence
 
 from benchmarks.machine import write_results
-from tfdist_ext.placement.graph.operations import Edge, Operation, OperationGraph
-from tfdist_ext.placement.model.machine import Device, Link, Machine
-from tfdist_ext.placement.planners import plan_graph
+from tfdist_ext._src.placement.graph.operations import Edge, Operation, OperationGraph
+from tfdist_ext._src.placement.model.machine import Device, Link, Machine
+from tfdist_ext._src.placement.planners import plan_graph
 
 METHODS = ("auto", "greedy", "heft", "m-etf", "m-sct")
 COMMUNICATIONS = (0.3, 1.0, 3.0)

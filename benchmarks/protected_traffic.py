@@ -78,7 +78,7 @@ def main() -> None:
         path = str(pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()), "turns"))
         listener = stack.enter_context(socket.create_server(path, family=socket.AF_UNIX))
         listener.settimeout(_TIMEOUT_SECONDS)
-        launcher = [sys.executable, *"-m tfdist_ext.launch.command run --chief --workers 2 --ps 1".split()]
+        launcher = [sys.executable, *"-m tfdist_ext run --chief --workers 2 --ps 1".split()]
         task = [sys.executable, "-m", "benchmarks.protected_traffic", *sys.argv[1:], "--task", path]
         jobs = {}
         for mode, flags in _MODES.items():

@@ -19,7 +19,7 @@ import tensorflow as tf
 from keras import layers
 
 import tfdist_ext
-from tfdist_ext.keras_seams.draws.parts import PartDraws
+from tfdist_ext._src.step.keras.draws.parts import PartDraws
 
 BATCH_SIZE, LENGTH, WIDTH = 32, 64, 128
 

@@ -15,10 +15,10 @@ import random
 import time
 from collections.abc import Callable
 
+from tfdist_ext._src.parameter_server.update_policies.cursors import Cursor
+from tfdist_ext._src.parameter_server.update_policies.moving import MovableLedger
+from tfdist_ext._src.parameter_server.update_policies.scheduler import STOP, Arrival, Scheduler
 from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Leases, Policy, Synchronous
-from tfdist_ext.update_policies.cursors import Cursor
-from tfdist_ext.update_policies.moving import MovableLedger
-from tfdist_ext.update_policies.scheduler import STOP, Arrival, Scheduler
 
 POLICIES: dict[str, Callable[[int], Policy]] = {
     "Asynchronous()": lambda size: Asynchronous(),

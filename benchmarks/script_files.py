@@ -60,9 +60,7 @@ def main() -> None:
     parser.add_argument("--workers", default="2")
     arguments = parser.parse_args()
     plain = measure([], arguments.files)
-    train = measure(
-        ["-m", "tfdist_ext.launch.command", "train", "--workers", arguments.workers], arguments.files
-    )
+    train = measure(["-m", "tfdist_ext", "train", "--workers", arguments.workers], arguments.files)
     print(f"{'phase':22}{'plain, s':>10}{'train, s':>10}{'ratio':>8}")
     for name, seconds in plain.items():
         print(f"{name:22}{seconds:10.2f}{train[name]:10.2f}{train[name] / seconds:8.1f}")

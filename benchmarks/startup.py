@@ -20,8 +20,8 @@ import sys
 import time
 from typing import Any
 
-from tests.models import catalog
-from tests.models.inputs import BATCH_SIZE, Inputs
+from tests.conformance.models import catalog
+from tests.conformance.models.inputs import BATCH_SIZE, Inputs
 
 MODELS = ("gpt2", "bert_classifier", "hard_negatives", "ddim")
 # "servers" runs the chief, two workers and a parameter server in one process.

@@ -13,7 +13,7 @@ import tensorflow as tf
 from absl import logging
 
 import tfdist_ext
-from tfdist_ext.cluster.environment import STEP_CHECK
+from tfdist_ext._src.cluster.environment import STEP_CHECK
 
 # The number of attention blocks and of dense layers of each model.
 MODELS = {"perceptron": (0, 4), "transformer": (4, 1)}

@@ -17,7 +17,7 @@ import time
 
 from benchmarks.parameter_server_contestants import StockLoop, _Contestant
 from benchmarks.parameter_server_models import DENSE_MODELS, dense_batch, dense_model, endless
-from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
 
 _PROGRAM = "benchmarks.stock_cluster"
 _END_SECONDS = 20.0

@@ -38,7 +38,7 @@ def run_job(
         command = [
             sys.executable,
             "-m",
-            "tfdist_ext.launch.command",
+            "tfdist_ext",
             "run",
             *shape,
             str(num_shards),

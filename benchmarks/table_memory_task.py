@@ -18,8 +18,8 @@ import numpy as np
 import tensorflow as tf
 
 import tfdist_ext
+from tfdist_ext._src.checkpoint.workers import participants
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
-from tfdist_ext.checkpoint.workers import participants
 
 _WIDTH, _BATCH_SIZE, _NUM_STEPS = 64, 128, 12
 

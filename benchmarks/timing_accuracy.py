@@ -18,11 +18,11 @@ import sys
 import tempfile
 
 from benchmarks.machine import write_results
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
+from tfdist_ext._src.cluster.run_records.analysis.run import Run
+from tfdist_ext._src.cluster.run_records.analysis.stragglers import stragglers
+from tfdist_ext._src.cluster.run_records.recording.files import read_records
 from tfdist_ext.cluster import ClusterSpecification, Task, to_tf_config
-from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.run_records.analysis.run import Run
-from tfdist_ext.run_records.analysis.stragglers import stragglers
-from tfdist_ext.run_records.recording.files import read_records
 from tfdist_ext.testing import lab
 
 STRATEGIES = ("multi_worker", "asynchronous", "bounded", "synchronous")

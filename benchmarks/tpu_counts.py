@@ -2,7 +2,7 @@
 
     python -m benchmarks.tpu_counts
 
-The emulator of tests/tpu has TensorFlow's real TPU bridge, but not the TPU's compiler, so there are no times. Sums are
+The TPU emulator has TensorFlow's real TPU bridge, but not the TPU's compiler, so there are no times. Sums are
 counted in the program of a full batch before XLA's optimizations, and bytes are their operands on one core. This
 package trains on two full batches and a partial one. TensorFlow's strategy gets only the full batches, because its
 partial batch has a dynamic shape, which cannot be emulated.
@@ -22,7 +22,7 @@ from keras import layers
 
 import tfdist_ext
 from benchmarks.machine import write_results
-from tests.tpu import emulator
+from tests.support import tpu_emulator as emulator
 
 _CORES, _NUM_FULL_BATCHES, _NUM_CLASSES = 8, 2, 10
 _VOCABULARY, _SEQUENCE_LENGTH = 30_522, 128

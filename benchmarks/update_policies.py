@@ -15,7 +15,8 @@ import random
 
 from benchmarks.ledger_simulation import Simulation
 from benchmarks.machine import write_results
-from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Dispatch, Policy
+from tfdist_ext._src.parameter_server.update_policies.records import Dispatch
+from tfdist_ext.update_policies import Asynchronous, BoundedStaleness, Policy
 
 NUM_WORKERS, NUM_BATCHES, SLOWNESS = 4, 2000, 10.0
 POLICIES: dict[str, Policy] = {

@@ -1,5 +1,5 @@
 """The names of `tf.distribute.cluster_resolver`."""
 
-from tfdist_ext import lazy
+from tfdist_ext._src.base import lazy
 
-__getattr__, __dir__ = lazy.distribute_names(__name__, {})
+__getattr__, __dir__ = lazy.public_names(__name__, from_tensorflow=None)

@@ -130,7 +130,7 @@ jobs:
         run: pytest -n 2 --dist loadfile
       - name: Run the Parquet tests of all tiers
         if: ${{ !cancelled() }}
-        run: pytest --tier all tests/unit/data/test_parquet*.py tests/processes/data/test_parquet.py
+        run: pytest --tier all tests/data/test_parquet*.py tests/data/parquet_reader/test_parquet_jobs.py
 
   links:
     name: external links of the documentation

@@ -10,8 +10,9 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext.diagnostics.policies.schedule import RunClock, Schedule
-from tfdist_ext.update_policies import Leases, Ledger
+from tfdist_ext._src.parameter_server.update_policies.ledger import Ledger
+from tfdist_ext._src.tools.diagnostics.policies.schedule import RunClock, Schedule
+from tfdist_ext.update_policies import Leases
 
 STEP_SECONDS, JITTER_SECONDS = 1.0, 0.25
 _MAX_STALENESS = 160

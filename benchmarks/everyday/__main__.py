@@ -29,7 +29,7 @@ LABELS = {
     "servers": "2 workers and a parameter server",
     "ddp": "PyTorch DDP",
 }
-_TRAIN = ["-m", "tfdist_ext.launch.command", "train", "--workers", "2"]
+_TRAIN = ["-m", "tfdist_ext", "train", "--workers", "2"]
 _LAUNCHERS = {"workers": _TRAIN, "servers": [*_TRAIN, "--ps", "1"]}
 
 

@@ -15,7 +15,7 @@ _BATCH_SIZE, _NUM_EPOCHS = 96, 4
 
 def compare_with_simulation(options: argparse.Namespace) -> None:
     """Prints a row for each policy. The tasks share one host, because the simulation excludes transfers."""
-    launcher = f"-m tfdist_ext.launch.command run --chief --workers {_NUM_WORKERS} --ps 1 --".split()
+    launcher = f"-m tfdist_ext run --chief --workers {_NUM_WORKERS} --ps 1 --".split()
     with tempfile.TemporaryDirectory() as folder:
         table = pathlib.Path(folder, "table.md")
         command = [sys.executable, *launcher, sys.executable, "-m", __name__, str(table)]

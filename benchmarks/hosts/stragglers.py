@@ -37,7 +37,7 @@ def _run(hosts: Sequence[lab.Host], policy: str, port: int) -> list[dict[str, fl
         cluster.setdefault(role, []).append(f"{host.address}:{port}")
     with contextlib.ExitStack() as stack:
         folders = [stack.enter_context(tempfile.TemporaryDirectory()) for _ in _ROLES]
-        train = ["-m", "tfdist_ext.launch.command", "train", "--update-policy", policy, str(_SCRIPT)]
+        train = ["-m", "tfdist_ext", "train", "--update-policy", policy, str(_SCRIPT)]
         train += [os.pathsep.join(folders[2:]), *_CASES[policy]]
         variables = {"TFDIST_EXT_CLUSTER_SECRET": secrets.token_hex(16)}
         chief, *_ = [

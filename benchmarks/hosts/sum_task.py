@@ -23,7 +23,8 @@ _AllReduce = Callable[[np.ndarray, str], object]
 
 
 def _ours() -> tuple[_AllReduce, Callable[[], object]]:
-    from tfdist_ext.collectives import ProcessGroup, trees
+    from tfdist_ext._src.collectives import trees
+    from tfdist_ext.collectives import ProcessGroup
 
     config = json.loads(os.environ["TF_CONFIG"])
     addresses, secret = config["cluster"]["worker"], os.environ["TFDIST_EXT_CLUSTER_SECRET"]

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from benchmarks.scaling.tasks import Task
 from tfdist_ext import Layout
-from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
 
 # The report of each worker.
 Step = list[dict[str, float]]

@@ -13,8 +13,8 @@ import tfdist_ext
 from benchmarks.model_parallel.runs import RUNS
 from benchmarks.model_parallel.turns import Turns
 from examples.large_model.model import build_model, load_text
-from tfdist_ext import compat
-from tfdist_ext.sharding.storage import storage_of
+from tfdist_ext._src.base import compat
+from tfdist_ext._src.sharding.storage import storage_of
 
 
 def held_bytes(variables: Iterable[keras.Variable]) -> int:

@@ -56,7 +56,7 @@ def main() -> None:
     print("| run | tables and rows | fixed, ms | raw IDs, ms | ratio |\n|---|---|---|---|---|")
     one_core = ["taskset", "-c", str(min(os.sched_getaffinity(0)))]
     for title, flags in (_RUNS[name] for name in options.runs):
-        launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run", *flags.split(), "--"]
+        launcher = [sys.executable, "-m", "tfdist_ext", "run", *flags.split(), "--"]
         _print_rows(
             title, [*(launcher if flags else one_core), sys.executable, "-m", "benchmarks.raw_ids.keras_task"]
         )

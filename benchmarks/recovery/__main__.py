@@ -25,10 +25,10 @@ from typing import Any
 import psutil
 
 from benchmarks.machine import write_results
-from tfdist_ext.cluster.ports import ReservedPorts
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
 
 _KERAS, _TORCH = (str(pathlib.Path(__file__).with_name(f"{name}_script.py")) for name in ("keras", "torch"))
-_TRAIN = [sys.executable, "-m", "tfdist_ext.launch.command", "train", "--seed", "1"]
+_TRAIN = [sys.executable, "-m", "tfdist_ext", "train", "--seed", "1"]
 _INTERVAL, _KILLED_AFTER, _DEADLINE_SECONDS = "100", 170, 900
 # The flags, the model and the victim.
 _JOBS = {

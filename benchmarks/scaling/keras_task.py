@@ -25,7 +25,7 @@ from benchmarks.scaling.workloads import (
     Pacer,
     clicks,
 )
-from tfdist_ext.cluster import environment
+from tfdist_ext._src.cluster import environment
 from tfdist_ext.layers import EmbeddingCollection, FeatureConfig, TableConfig
 
 _Job = tuple[keras.Model, tf.data.Dataset]
@@ -261,7 +261,9 @@ JOBS: dict[str, Callable[[int, str], _Job]] = {
 
 
 def _count_traffic(totals: dict[str, float]) -> None:
-    mesh: Any = tfdist_ext.transport.Mesh
+    from tfdist_ext._src.collectives.transport.mesh import Mesh
+
+    mesh: Any = Mesh
 
     def counting(send: Any) -> Any:
         def counted(self: object, rank: int, body: bytes, *payload: Any, **options: Any) -> object:

@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.scaling.runs import RUNS
 from benchmarks.scaling.workloads import TABLE_RUNS, WORKLOADS
-from tfdist_ext.transport import topology
+from tfdist_ext._src.collectives.transport import topology
 
 HEADER = (
     "| workload | run | examples/s | speed-up | range | efficiency | first step, s | peak MB |\n"

@@ -9,10 +9,10 @@ import os
 
 from benchmarks.scaling.tasks import Ranks, Task, command
 from benchmarks.scaling.workloads import TABLE_RUNS, WORKLOADS
-from tfdist_ext.cluster.ports import ReservedPorts
-from tfdist_ext.launch import mpi
-from tfdist_ext.launch.tuning.host import Host
-from tfdist_ext.launch.tuning.settings import Settings, worker_runtime
+from tfdist_ext._src.cluster.host.ports import ReservedPorts
+from tfdist_ext._src.tools.launch.jobs import mpi
+from tfdist_ext._src.tools.launch.tuning.host import Host
+from tfdist_ext._src.tools.launch.tuning.settings import Settings, worker_runtime
 
 
 @dataclasses.dataclass(frozen=True)

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from benchmarks.scaling.workloads import PREFIX
-from tfdist_ext.launch import mpi
+from tfdist_ext._src.tools.launch.jobs import mpi
 
 _DEADLINE_SECONDS = 240
 

@@ -19,7 +19,7 @@ ROOT = pathlib.Path(__file__).parents[2]
 LAUNCHER = [
     sys.executable,
     "-m",
-    "tfdist_ext.launch.command",
+    "tfdist_ext",
     "run",
     "--chief",
     "--workers",

@@ -60,7 +60,7 @@ def results(num_workers, directory, kill_at_steps=None, flags=(), launcher_flags
         What each worker said of its weights, its optimizer and its rows.
     """
     kills = ["--kill-at-steps", kill_at_steps] if kill_at_steps else []
-    launcher = ["tfdist_ext.launch.command", "run", "--workers", str(num_workers), "--max-restarts", "3"]
+    launcher = ["tfdist_ext", "run", "--workers", str(num_workers), "--max-restarts", "3"]
     program = [
         sys.executable,
         "-m",

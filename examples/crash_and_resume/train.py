@@ -16,8 +16,8 @@ import tensorflow as tf
 
 # tfdist_ext:
 import tfdist_ext
+from tfdist_ext._src.data.digits import NUM_IMAGES, load_digits
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
-from tfdist_ext.data.digits import NUM_IMAGES, load_digits
 
 BATCH_SIZE = 32  # Of all workers together.
 NUM_ROWS = NUM_IMAGES["train"]

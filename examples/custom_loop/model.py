@@ -6,7 +6,7 @@ Both training loops use it. Its loss has a part of each head, and is no loss tha
 import keras
 import tensorflow as tf
 
-from tfdist_ext.data.digits import NUM_IMAGES, load_digits
+from tfdist_ext._src.data.digits import NUM_IMAGES, load_digits
 
 BATCH_SIZE = 32
 STEPS_PER_EPOCH = -(-NUM_IMAGES["train"] // BATCH_SIZE)  # 45: the last batch has 29 rows.

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.usefixtures("preloaded_python")
 
 ROOT = pathlib.Path(__file__).parents[2]
 PROGRAM = [sys.executable, "-m", "examples.digits.main", "--epochs", "2"]
-LAUNCHER = [sys.executable, "-m", "tfdist_ext.launch.command", "run", "--workers", "2", "--"]
+LAUNCHER = [sys.executable, "-m", "tfdist_ext", "run", "--workers", "2", "--"]
 
 
 def last_words(command):

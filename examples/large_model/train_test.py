@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.full, pytest.mark.usefixtures("preloaded_python")]
 
 ROOT = pathlib.Path(__file__).parents[2]
 PROGRAM = [sys.executable, "-m", "examples.large_model.main", "--width=16"]
-LAUNCHER = [sys.executable, "-m", "tfdist_ext.launch.command", "run", "--workers", "2", "--"]
+LAUNCHER = [sys.executable, "-m", "tfdist_ext", "run", "--workers", "2", "--"]
 
 
 def output_of(*command):
@@ -32,6 +32,6 @@ def test_each_epoch_under_another_method(tmp_path):
         )
         assert ("starting from step 0" in output) == (epoch == 1)
         assert "tensor=2 " in output and "pipeline=2 " in output
-    # Adam amplifies float32 rounding over some hundred steps; tests/model_parallel compares in float64.
+    # Adam amplifies float32 rounding over some hundred steps; tests/synchronous/model_parallel compares in float64.
     assert bits(output) == pytest.approx([alone, alone], rel=0.02)
     assert alone < 4  # The frequencies of single bytes give more than 4 bits.

@@ -64,7 +64,7 @@ def test_every_policy_reaches_the_log_loss_of_one_device(tmp_path):
 @pytest.mark.full
 def test_a_launched_job_ends_at_the_loss_of_the_comparison(tmp_path):
     results, _ = run(tmp_path, *"--workers 2 --pushes 12 --seeds 1 --policies divided".split())
-    launcher = "-m tfdist_ext.launch.command run --chief --workers 2 --ps 1 --".split()
+    launcher = "-m tfdist_ext run --chief --workers 2 --ps 1 --".split()
     program = "-m examples.time_to_quality.main --train divided --pushes 12".split()
     command = [sys.executable, *launcher, sys.executable, *program]
     printed = subprocess.check_output(command, cwd=pathlib.Path(__file__).parents[2], text=True, timeout=600)

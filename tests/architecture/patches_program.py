@@ -56,10 +56,10 @@ def use_everything():
     with tfdist_ext.placement.on("/CPU:0"):
         keras.layers.Dense(1)
     tf.function(tfdist_ext.placement.on("/CPU:0")(lambda: tf.constant(1.0)))()
-    from tfdist_ext.checkpoint.state import stale_files
-    from tfdist_ext.scripts import seeds
-    from tfdist_ext.scripts.files import frameworks
-    from tfdist_ext.scripts.whole_script import WholeScript
+    from tfdist_ext._src.checkpoint.state import stale_files
+    from tfdist_ext._src.tools.scripts import seeds
+    from tfdist_ext._src.tools.scripts.files import frameworks
+    from tfdist_ext._src.tools.scripts.whole_script import WholeScript
 
     WholeScript(tfdist_ext.MirroredStrategy(["CPU:0"]), seed=0)
     seeds.set_everywhere(seeds.FIRST_GENERATED_SEED)
@@ -73,7 +73,7 @@ def main():
     tf.data.Dataset.range(1).interleave(tf.data.Dataset.range)  # TensorFlow imports it late.
     before = [(owner, dict(vars(owner))) for owner in owners()]
     use_everything()
-    from tfdist_ext.compat import patches
+    from tfdist_ext._src.base.compat import patches
 
     context = tf.__internal__.eager_context.get_executor.__globals__["context"]()
     found = [(type(context), name) for name, value in vars(context).items() if is_ours(value)]

@@ -5,10 +5,11 @@ import subprocess
 
 import pytest
 
-from tests import durations, shards
+from tests.conformance.peers.__main__ import PLACES
 from tests.conformance.places import DISTRIBUTED
-from tests.peers.__main__ import PLACES
+from tests.support import durations, shards
 
+pytestmark = pytest.mark.processes
 # Sums over all pytest processes, as `.ci/run` records them on two idle cores. With the installation, they allow the
 # README's test command about 10 minutes and `.ci/run` about 30. Make room instead of raising them.
 BUDGET_SECONDS = {"quick": 800, "ci": 3400}
@@ -58,8 +59,8 @@ def test_the_shards_have_every_place_once(area, places):
 
 
 def test_a_long_area_is_cut_evenly_and_a_long_file_into_parts():
-    short = {f"tests/scripts/test_{name}.py": 1800 for name in "abcd"}
-    stored = {"full": short, shards.ESTIMATED: {"tests/scripts/test_long.py": 9000}}
+    short = {f"tests/tools/scripts/test_{name}.py": 1800 for name in "abcd"}
+    stored = {"full": short, shards.ESTIMATED: {"tests/tools/scripts/test_long.py": 9000}}
     plan = shards.select(shards.plan(stored), ["scripts"])
     # Three processes: a file of 30 minutes runs beside others, and a half of 9000 s takes 25 minutes.
     assert [(shard.name, len(shard.files), shard.seconds, shard.is_estimate) for shard in plan] == [
@@ -69,8 +70,8 @@ def test_a_long_area_is_cut_evenly_and_a_long_file_into_parts():
         ("scripts-4", 1, 26 * 60, True),
     ]
     assert plan[3].arguments == ("--tier=full", "-n3", "--dist=worksteal", "--part=2/2", *plan[3].files)
-    assert shards.select(plan, ["tests/scripts/test_long.py", "scripts-1"]) == [plan[0], *plan[2:]]
-    assert shards.select(plan, ["tests/scripts/"]) == plan
+    assert shards.select(plan, ["tests/tools/scripts/test_long.py", "scripts-1"]) == [plan[0], *plan[2:]]
+    assert shards.select(plan, ["tests/tools/scripts/"]) == plan
 
 
 def test_the_command_lists_times_and_needs_and_rejects_unknown_names():

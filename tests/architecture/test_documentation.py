@@ -14,7 +14,11 @@ MODULES = sorted(
     ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
     for path in (ROOT / "tfdist_ext").rglob("*.py")
 )
-PACKAGES = [name for name in MODULES if (ROOT.joinpath(*name.split(".")) / "__init__.py").exists()]
+PACKAGES = [
+    name
+    for name in MODULES
+    if "._src" not in name or (ROOT.joinpath(*name.split(".")) / "__init__.py").exists()
+]
 
 
 def public_names(package):

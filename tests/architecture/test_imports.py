@@ -1,10 +1,9 @@
-"""BUILD says who may import whom; the modules do exactly that."""
+"""BUILD agrees with the imports. `lint-imports` checks the order of the layers."""
 
 import ast
 import functools
 import graphlib
 import pathlib
-import re
 
 ROOT = pathlib.Path(__file__).parents[2]
 PACKAGE = ROOT / "tfdist_ext"
@@ -21,8 +20,6 @@ def read_build():
     """Reads each py_library of the package: name to (its files, deps)."""
     libraries = {}
     for arguments in targets_of("py_library"):
-        if "testonly" in arguments:
-            continue
         sources = arguments["srcs"]
         patterns = ast.literal_eval(sources.args[0] if isinstance(sources, ast.Call) else sources)
         files = {path for pattern in patterns for path in ROOT.glob(pattern)}
@@ -78,55 +75,13 @@ def test_every_module_is_in_exactly_one_library():
     assert sorted(listed) == sorted(modules)
 
 
-def test_every_folder_has_a_library_of_its_name():
-    folders = {path.parent.name for path in PACKAGE.glob("*/*.py")}
-    assert folders == set(LIBRARIES) - {"base", "local_launch", "tfdist_ext"}
-
-
-def test_every_folder_of_unit_tests_has_a_test_target():
-    folders = {path.relative_to(ROOT).parts[2] for path in ROOT.glob("tests/unit/**/test_*.py")}
+def test_the_libraries_the_test_targets_and_the_folders_of_tests_are_the_layers():
+    layers = {path.parent.name for path in PACKAGE.glob("_src/*/*.py")}
+    assert set(LIBRARIES) == {*layers, "tfdist_ext"}
     targets = {ast.literal_eval(arguments["name"]) for arguments in targets_of("unit_test")}
-    assert targets == {f"{folder}_test" for folder in folders}
-
-
-def files_named_in(tree):
-    patterns = [node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)]
-    return {path for pattern in patterns for path in ROOT.glob(pattern)}
-
-
-def test_unit_tests_declare_the_helpers_that_they_import():
-    (support,) = (arguments for arguments in targets_of("py_library") if "testonly" in arguments)
-    for arguments in targets_of("unit_test"):
-        name = ast.literal_eval(arguments["name"])
-        own = set(ROOT.glob(f"tests/unit/{name.removesuffix('_test')}/**/*.py"))
-        declared = (
-            own | files_named_in(support["srcs"]) | files_named_in(arguments.get("helpers", ast.Pass()))
-        )
-        imported = [module.split(".") for path in own for module in imports_of(path, "tests")]
-        # An import names either a module or one of its members.
-        files = {ROOT.joinpath(*one).with_suffix(".py") for parts in imported for one in (parts, parts[:-1])}
-        assert {path for path in files if path.exists()} - declared == set(), name
-
-
-@functools.cache
-def provided_by(library):
-    return {library}.union(*map(provided_by, LIBRARIES[library][1]))
-
-
-def test_unit_tests_declare_the_libraries_that_they_use():
-    # `tfdist_ext.NAME` imports its module on first use.
-    lazy = {name.rpartition(".")[2]: name for name in imports_of(PACKAGE / "__init__.py")}
-    for arguments in targets_of("unit_test"):
-        name = ast.literal_eval(arguments["name"])
-        declared = set().union(*(provided_by(dep[1:]) for dep in ast.literal_eval(arguments["deps"])))
-        for path in ROOT.glob(f"tests/unit/{name.removesuffix('_test')}/**/*.py"):
-            called = re.findall(r"\btfdist_ext\.(\w+)\(", path.read_text())
-            modules = [*imports_of(path), *(lazy[one] for one in called if one in lazy)]
-            assert set(map(library_of, modules)) - declared <= {"base", "tfdist_ext"}, path
-
-
-def test_the_graph_has_no_cycle():
-    graphlib.TopologicalSorter({name: deps for name, (_, deps) in LIBRARIES.items()}).prepare()
+    assert targets == {f"{layer}_test" for layer in layers}
+    folders = {path.relative_to(ROOT).parts[1] for path in ROOT.glob("tests/*/**/*.py")}
+    assert folders == {*layers, "architecture", "conformance", "docs", "stored_data", "support"}
 
 
 def test_deps_are_the_imports():
@@ -137,8 +92,12 @@ def test_deps_are_the_imports():
     assert used == {name: deps for name, (_, deps) in LIBRARIES.items()}
 
 
-def test_base_imports_nothing_of_ours():
-    assert LIBRARIES["base"][1] == set()
+def test_public_modules_define_nothing():
+    for path in FILES["tfdist_ext"]:
+        nodes = ast.walk(ast.parse(path.read_text()))
+        assert not [
+            node for node in nodes if isinstance(node, ast.FunctionDef | ast.ClassDef | ast.Lambda)
+        ], path
 
 
 def module_of(path):
@@ -162,14 +121,14 @@ def test_modules_have_no_import_cycle():
 
 
 def test_the_folders_of_the_checkpoint_package_have_no_import_cycle():
-    root = PACKAGE / "checkpoint"
+    root = PACKAGE / "_src/checkpoint"
     folders = {path.parent.name for path in root.glob("*/*.py")}
     graph = {
         folder: {
-            parts[2]
+            parts[3]
             for path in (root / folder).glob("*.py")
             for parts in (name.split(".") for name in imports_of(path))
-            if parts[1] == "checkpoint" and parts[2] in folders - {folder}
+            if parts[2] == "checkpoint" and parts[3] in folders - {folder}
         }
         for folder in folders
     }

@@ -8,9 +8,10 @@ import sys
 import pytest
 
 from tfdist_ext import errors
-from tfdist_ext.compat import patches
-from tfdist_ext.launch import patches_report
+from tfdist_ext._src.base.compat import patches
+from tfdist_ext._src.tools.launch.checks import patches_report
 
+pytestmark = pytest.mark.processes
 HERE = pathlib.Path(__file__).parent
 GOLDEN = HERE / "replaced_functions.txt"
 # They override what the table says is replaced in all subclasses.

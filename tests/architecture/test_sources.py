@@ -2,12 +2,14 @@
 
 import ast
 import functools
+import importlib.util
 import pathlib
+import pkgutil
 import re
 
 import pytest
 
-PACKAGE = pathlib.Path(__file__).parents[2] / "tfdist_ext"
+PACKAGE = pathlib.Path(__file__).parents[2] / "tfdist_ext/_src"
 MODULES = {str(path.relative_to(PACKAGE)): path for path in sorted(PACKAGE.rglob("*.py"))}
 PRIVATE = ("tensorflow.python", "tensorflow.core", "tensorflow.__internal__", "tensorflow._api", "keras.src")
 RUNS_CODE = {"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"}
@@ -110,7 +112,7 @@ def test_private_names_of_tensorflow_and_keras_only_in_compat(violations):
     def rule(tree):
         return [found for found in (*imports_and_names(tree), *texts(tree)) if found[0].startswith(PRIVATE)]
 
-    assert violations(rule, exempt="compat/") == []
+    assert violations(rule, exempt="base/compat/") == []
 
 
 def test_private_attributes_of_other_objects_only_in_compat(violations):
@@ -120,12 +122,12 @@ def test_private_attributes_of_other_objects_only_in_compat(violations):
         return [found for found in foreign_private_attributes(tree) if found[0] not in public]
 
     # Python has no public way to run the exit handlers, or to act before it waits for threads.
-    of_python = re.compile(r"process_exit\.py:\d+: (_run_exitfuncs|_register_atexit)")
-    assert [line for line in violations(rule, exempt="compat/") if not of_python.fullmatch(line)] == []
+    of_python = re.compile(r"base/process_exit\.py:\d+: (_run_exitfuncs|_register_atexit)")
+    assert [line for line in violations(rule, exempt="base/compat/") if not of_python.fullmatch(line)] == []
 
 
 # These, the tunnel's proxy and a host's bootstrap are programs of their own, which cannot import the package.
-FORK_PROGRAMS = ("launch/forks/proxy.py", "launch/forks/task_server.py")
+FORK_PROGRAMS = ("tools/launch/forks/proxy.py", "tools/launch/forks/task_server.py")
 
 
 def test_one_module_owns_the_end_of_the_process(violations):
@@ -136,7 +138,10 @@ def test_one_module_owns_the_end_of_the_process(violations):
 
     for code in ("import atexit", "from os import _exit", "sys.excepthook = f", "'last_value' in vars(sys)"):
         assert rule(ast.parse(code))
-    assert violations(rule, exempt=("process_exit.py", "cluster/tunnel_proxy.py", *FORK_PROGRAMS)) == []
+    assert (
+        violations(rule, exempt=("base/process_exit.py", "cluster/security/tunnel_proxy.py", *FORK_PROGRAMS))
+        == []
+    )
 
 
 def test_attributes_of_this_package_are_not_looked_up_by_string(violations):
@@ -149,19 +154,20 @@ def test_attributes_of_this_package_are_not_looked_up_by_string(violations):
                 ) if name not in OF_OTHERS:
                     yield name, node.lineno
 
-    assert violations(rule, exempt="compat/") == []
+    assert violations(rule, exempt="base/compat/") == []
 
 
 def test_shared_code_knows_no_kind_of_storage(violations):
-    shared = ("keras_seams/", "parameter_server/", "step/", "synchronous/gradients/", "synchronous/steps/")
+    shared = ("parameter_server/", "step/", "synchronous/gradients/", "synchronous/steps/")
     kinds = re.compile(
-        r"tfdist_ext\.(sharding\.(storage\.\w+\.|dynamic\.table\.table_of)"
+        r"tfdist_ext\._src\.(sharding\.(storage\.\w+\.|dynamic\.table\.table_of)"
         r"|synchronous\.(sharded_variable|fully_sharded|tables|tensor_parallel))"
     )
 
     def rule(tree):
         return [found for found in imports_and_names(tree) if kinds.match(found[0])]
 
+    assert violations(rule)
     assert [line for line in violations(rule) if line.startswith(shared)] == []
 
 
@@ -173,7 +179,9 @@ def test_nothing_deserializes_code(violations):
                 yield node.arg, node.lineno
 
     # `notebook_launcher` exchanges a call and its result with its own child processes, through a private directory.
-    allowed = re.compile(r"launch/notebook/transfer\.py:\d+: (pickle(\.Unpickler)?|cloudpickle(\.Pickler)?)")
+    allowed = re.compile(
+        r"tools/launch/notebook/transfer\.py:\d+: (pickle(\.Unpickler)?|cloudpickle(\.Pickler)?)"
+    )
     assert [line for line in violations(rule) if not allowed.fullmatch(line)] == []
 
 
@@ -181,7 +189,7 @@ def test_only_the_notebook_launcher_imports_the_module_that_unpickles(violations
     def rule(tree):
         return [found for found in imports_and_names(tree) if "launch.notebook.transfer" in found[0]]
 
-    assert violations(rule, exempt="launch/notebook/") == []
+    assert violations(rule, exempt="tools/launch/notebook/") == []
     assert violations(rule)
 
 
@@ -192,7 +200,7 @@ def test_the_environment_is_read_in_one_file(violations):
 
     assert (
         violations(
-            rule, exempt=("cluster/environment.py", "launch/environments/bootstrap.py", *FORK_PROGRAMS)
+            rule, exempt=("cluster/environment.py", "tools/launch/environments/bootstrap.py", *FORK_PROGRAMS)
         )
         == []
     )
@@ -240,9 +248,56 @@ def test_only_the_executor_of_a_resume_assigns_the_training_state(violations):
                 yield node.attr, node.lineno
 
     found = violations(rule)
-    files = {line.partition(":")[0] for line in found if line.startswith(("checkpoint/", "scripts/"))}
+    files = {line.partition(":")[0] for line in found if line.startswith(("checkpoint/", "tools/scripts/"))}
     # The callback and the manager record the progress of training.
     assert files == {
         f"checkpoint/{name}.py"
         for name in ("resume/executor", "resume/fit_start", "keras_callback", "manager")
     }
+
+
+def test_the_modules_that_strings_name_exist(violations):
+    """A hook on a module that does not exist, or that only imports its names, would never run."""
+    # Names for messages, and `__module__` of the errors.
+    shown = re.compile(r"`[^`]*`|tfdist_ext\.(?:errors$|[A-Za-z]+Strategy\b)")
+
+    def names_in(tree):
+        for text, line in texts(tree):
+            yield from ((name, line) for name in re.findall(r"\btfdist_ext(?:\.\w+)+", shown.sub("", text)))
+
+    def is_implementation(name):
+        try:
+            return name.startswith(("tfdist_ext._src.", "tfdist_ext.__main__")) and importlib.util.find_spec(
+                name
+            )
+        except ModuleNotFoundError:
+            return False
+
+    def rule(tree):
+        return [found for found in names_in(tree) if not is_implementation(found[0])]
+
+    for name in ("tfdist_ext.checkpoint", "tfdist_ext._src.compat", "tfdist_ext._src.launch.train"):
+        assert rule(ast.parse(f"call({name!r})"))
+    assert len(violations(names_in)) > 30 and violations(rule) == []
+
+
+def test_the_names_in_messages_exist(violations):
+    def names_in(tree):
+        for text, line in texts(tree):
+            yield from ((name, line) for name in re.findall(r"`(tfdist_ext(?:\.\w+)+)", text))
+
+    names = {line.rpartition(" ")[2] for line in violations(names_in)}
+    assert names and all(pkgutil.resolve_name(name) and "._src" not in name for name in names)
+
+
+def test_no_module_finds_the_root_by_its_own_depth(violations):
+    above = re.compile(r"dirname\(os\.path\.dirname\(__file__|\(__file__\)\.parent(s|\.parent)")
+
+    def rule(tree):
+        for node in nodes_of(tree):
+            match node:
+                case ast.Attribute(attr="parents" | "parent") | ast.Call(func=ast.Attribute(attr="dirname")):
+                    if above.search(text := ast.unparse(node)):
+                        yield text, node.lineno
+
+    assert {line.partition(":")[0] for line in violations(rule)} == {"base/package.py"}

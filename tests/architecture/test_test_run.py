@@ -11,9 +11,9 @@ import sys
 import psutil
 import pytest
 
-from tests import durations
+from tests.support import durations
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.processes, pytest.mark.ci]
 
 ROOT = pathlib.Path(__file__).parents[2]
 # A second lock of a default mutex blocks in C, where no Python signal handler runs.

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.processes
 ROOT = pathlib.Path(__file__).parents[2]
 UNIT = """
 import pytest
@@ -33,7 +34,7 @@ def test_f(n): ...
 
 
 def collect(root, files, *arguments):
-    (root / "tests/unit").mkdir(parents=True)
+    (root / "tests/architecture").mkdir(parents=True)
     for name, text in files.items():
         (root / f"tests/{name}.py").write_text(text)
     for name in ("conftest.py", "pyproject.toml"):
@@ -64,12 +65,12 @@ def names_in(done):
         ("", "a c f[3]"),
         ("--tier ci", "b[1] e f[1]"),
         ("--tier full", "b[2] d f[2]"),
-        ("tests/unit", "a b[1]"),
+        ("tests/architecture", "a b[1]"),
         ("tests/test_marked.py::test_d tests/test_plain.py::test_f[2]", "d f[2]"),
     ],
 )
 def test_selection(tmp_path, arguments, expected):
-    files = {"unit/test_unit": UNIT, "test_marked": MARKED, "test_plain": PLAIN}
+    files = {"architecture/test_unit": UNIT, "test_marked": MARKED, "test_plain": PLAIN}
     assert sorted(names_in(collect(tmp_path, files, *arguments.split()))) == expected.split()
 
 

@@ -5,10 +5,12 @@ import pathlib
 import re
 import subprocess
 
+import pytest
 import yaml
 
-from tests import shards
+from tests.support import shards
 
+pytestmark = pytest.mark.processes
 ROOT = pathlib.Path(__file__).parents[2]
 
 

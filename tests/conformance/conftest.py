@@ -1,5 +1,5 @@
 """Four logical devices: what is collected here starts TensorFlow."""
 
-from tests.four_devices import NUM_DEVICES
+from tests.support.four_devices import NUM_DEVICES
 
 __all__ = ["NUM_DEVICES"]

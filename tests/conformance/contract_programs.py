@@ -6,8 +6,8 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.conformance.places import PLACES
-from tfdist_ext.checkpoint.state.input_position import InputPosition
-from tfdist_ext.contracts import ResumablePass, batch_spec_of, position_of, savable
+from tfdist_ext._src.base.contracts import ResumablePass, batch_spec_of, position_of, savable
+from tfdist_ext._src.checkpoint.state.input_position import InputPosition
 
 NUM_ROWS, BATCH = 12, 6
 

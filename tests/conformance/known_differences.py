@@ -5,7 +5,7 @@ The page `docs/contributing/coverage.md` is written from these tables, and an en
 
 import dataclasses
 
-from tfdist_ext.compat import KERAS_LOGS_OUTPUTS_BY_ROWS
+from tfdist_ext._src.base.compat import KERAS_LOGS_OUTPUTS_BY_ROWS
 
 REPLICAS = ("mirrored 2", "mirrored 3", "workers")
 SERVERS = ("rounds", "one at a time")

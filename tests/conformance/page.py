@@ -19,8 +19,8 @@ compares weights, optimizer state, logs and predictions with one device, on two 
 parameter servers. The last batch has fewer examples than there are replicas. The tests expect equal results{exceptions}
 """
 PEERS = """
-`python -m tests.peers` also runs Keras' own tests under two strategies;
-`tests/peers/known.py` explains each expected failure.
+`python -m tests.conformance.peers` also runs Keras' own tests under two strategies;
+`tests/conformance/peers/known.py` explains each expected failure.
 """
 ITSELF = """
 Plain Keras can update a variable before the backward pass reads it, if its gradient does not depend on it, as with the

@@ -7,7 +7,7 @@ import numpy as np
 
 from tests.conformance import branches, recipes_layers, runs
 from tests.conformance.branch_programs import BranchLosses
-from tests.processes.in_process_cluster.checkpoint_programs import trained
+from tests.parameter_server.in_process.checkpoint_programs import trained
 
 # No Embedding: where an id is repeated Adam differs from one device, which docs/limitations.md says.
 BRANCHES = ("Dense", "LSTM", "Normalization", "Conv2D", "StringLookup")

@@ -14,7 +14,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tests.conformance.places import PLACES
-from tests.one_device import in_written_order
+from tests.support.one_device import in_written_order
 
 EPOCHS = 2
 MANY_LAYERS = 40

@@ -7,7 +7,7 @@ import keras
 
 from tests.conformance import branch_programs, runs
 from tests.conformance.inputs import normal
-from tfdist_ext.compat import KERAS_LOGS_OUTPUTS_BY_ROWS
+from tfdist_ext._src.base.compat import KERAS_LOGS_OUTPUTS_BY_ROWS
 
 FEATURES = normal(3)
 

@@ -1,4 +1,4 @@
-"""Every strategy and every kind of dataset answers what checkpoints ask (`tfdist_ext.contracts`)."""
+"""Every strategy and every kind of dataset answers what checkpoints ask (`tfdist_ext._src.base.contracts`)."""
 
 import numpy as np
 import pytest
@@ -7,6 +7,8 @@ from tests.conformance import contract_programs
 from tests.conformance.contract_programs import BATCH, KINDS, NUM_ROWS
 from tests.conformance.places import PLACES
 from tfdist_ext.testing import WorkerPool
+
+pytestmark = pytest.mark.processes
 
 
 @pytest.fixture(scope="module")

@@ -8,17 +8,17 @@ import sys
 
 import pytest
 
+from tests.cluster.processes import environment_of_a_task
 from tests.docs.pages import PAGES, ROOT, commands, missing_lines, read
-from tests.unit.cluster.processes import environment_of_a_task
 
-pytestmark = pytest.mark.usefixtures("preloaded_python")
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("preloaded_python")]
 
 READ = {str(path.relative_to(ROOT)): read(path) for path in PAGES}
 PROGRAMS = [program for page in READ.values() for program in page.programs]
 COMMANDS = [(page, line, command) for page in READ.values() for line, command in page.commands]
 TUTORIAL = READ["docs/tutorial.md"]
 # What installs the package, or starts this very test: `.ci/run` runs the lines of README in a new environment, and
-# tests/processes/launch runs the demo.
+# tests/tools/launch runs the demo.
 RUN_BY_CI = {
     "python3 -m venv .venv && . .venv/bin/activate && pip install -c constraints.txt -e '.[cpu]' && tfdist-ext demo",
     *(command for page, _, command in COMMANDS if page.path == "README.md" and "pytest" in command),
@@ -84,7 +84,7 @@ def test_python_runs(program, tmp_path):
     # As many empty lines as put each line where an error message can name it.
     script = tmp_path / (pathlib.Path(program.page).stem.replace("-", "_").lower() + "_page.py")
     script.write_text(program.source)
-    launcher = [sys.executable, "-m", "tfdist_ext.launch.command", "run", *(program.flags or []), "--"]
+    launcher = [sys.executable, "-m", "tfdist_ext", "run", *(program.flags or []), "--"]
     prefix = [] if program.flags is None else launcher
     done = run([*prefix, sys.executable, str(script)], tmp_path, READ[program.page].files)
     if pathlib.Path(program.page).stem in WITHOUT_WARNINGS:
@@ -107,7 +107,7 @@ def run_command(page, command, folder, code=0):
     """Runs a command of a page, checks the output that the page shows, and returns the whole output."""
     words = shlex.split(command)
     assert words[0] in ("tfdist-ext", "python"), f"{page.path}: who runs `{command}`?"
-    programs = {"tfdist-ext": [sys.executable, "-m", "tfdist_ext.launch.command"], "python": [sys.executable]}
+    programs = {"tfdist-ext": [sys.executable, "-m", "tfdist_ext"], "python": [sys.executable]}
     done = run([part for word in words for part in programs.get(word, [word])], folder, page.files, code)
     printed = f"{done.stdout}\n{done.stderr}"
     assert missing_lines(page.outputs.get(command, ""), printed) == [], printed
@@ -128,7 +128,7 @@ def test_the_tutorial_resumes_and_exports(tmp_path):
 
 @pytest.mark.full
 def test_the_tutorial_compares_policies(tmp_path):
-    """Its step on two hosts runs in tests/processes/ssh."""
+    """Its step on two hosts runs in tests/tools/launch/ssh."""
     one, *_, compare, winner, _ = (command for _, command in TUTORIAL.commands)
     table = run_command(TUTORIAL, compare, tmp_path)
     seconds = {

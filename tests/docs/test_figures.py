@@ -9,7 +9,7 @@ import pytest
 from tests.docs.figures import NAMES, run_report
 from tests.docs.pages import ROOT
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.processes, pytest.mark.full]
 
 
 def labels(diagram):

@@ -1,6 +1,7 @@
 """The documentation builds without warnings or broken links, and the reference shows exactly the declared names."""
 
 import ast
+import importlib
 import pathlib
 import re
 import subprocess
@@ -10,13 +11,14 @@ import pytest
 import tensorflow as tf
 
 import tfdist_ext
-from tests import preloaded
 from tests.docs import api_pages, declarations, links
-from tfdist_ext.cluster import environment
-from tfdist_ext.diagnostics.report import summary
-from tfdist_ext.run_records.analysis import trace
-from tfdist_ext.run_records.recording import listener
+from tests.support import preloaded
+from tfdist_ext._src.cluster import environment
+from tfdist_ext._src.cluster.run_records.analysis import trace
+from tfdist_ext._src.cluster.run_records.recording import listener
+from tfdist_ext._src.tools.diagnostics.report import summary
 
+pytestmark = pytest.mark.processes
 ROOT = pathlib.Path(__file__).parents[2]
 
 
@@ -72,13 +74,29 @@ def test_the_reference_shows_exactly_the_declared_names(build):
     }
 
 
-def test_every_top_level_name_is_declared():
-    values = [declaration.value for declaration in declarations.read()]
-    undeclared = {name for name in tfdist_ext.__all__ if getattr(tfdist_ext, name) not in values}
-    folders = {"checkpoint", "cluster", "collectives", "data", "diagnostics", "errors", "events", "layers", "placement",
-               "strategies", "testing", "transport", "update_policies", "cluster_resolver", "coordinator",
-               "experimental", "batch", "optimizers"}  # fmt: skip
-    assert undeclared == folders
+def test_the_public_modules_have_exactly_the_declared_names():
+    declared = {(found.module, found.name): found.value for found in declarations.read()}
+    paths = [path.relative_to(ROOT).with_suffix("") for path in (ROOT / "tfdist_ext").rglob("*.py")]
+    modules = {".".join(path.parts).removesuffix(".__init__") for path in paths if "_src" not in path.parts}
+    # The reference describes these together, as the names of `tf.distribute`.
+    mirrors = {
+        name for name in modules if re.match(r"tfdist_ext\.(cluster_resolver|coordinator|experimental)", name)
+    }
+    exported = {
+        (module, name)
+        for module in modules - mirrors
+        for name in vars(importlib.import_module(module)).get("__all__", ())
+        if f"{module}.{name}" not in modules
+    }
+    # The top package also has short names for some members of the others.
+    short = {
+        ("tfdist_ext", name)
+        for (_, name), value in declared.items()
+        if getattr(tfdist_ext, name, None) is value
+    }
+    assert exported == declared.keys() | short
+    parents = {module.rpartition(".")[0] for module, _ in declared}
+    assert modules - mirrors - parents - {"tfdist_ext.__main__"} <= {module for module, _ in declared}
 
 
 def test_the_names_that_guides_and_notebooks_use_are_declared():

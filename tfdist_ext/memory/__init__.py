@@ -1,1 +1,1 @@
-"""Estimates the memory that workers need, without allocating a model."""
+"""Estimates of memory use."""

@@ -6,11 +6,11 @@ and network partitions. Importing this package does not import TensorFlow. Worke
 Linux.
 """
 
-from tfdist_ext.testing.ledger_chaos import LedgerChaos, PolicyConformanceError
-from tfdist_ext.testing.outcomes import Failure, Outcome, WorkerJobError, WorkerJobTimeout
-from tfdist_ext.testing.policy_conformance import check_update_policy
-from tfdist_ext.testing.worker_group import WorkerGroup, start_group, start_processes
-from tfdist_ext.testing.worker_pool import WorkerPool
+from tfdist_ext._src.tools.testing.ledger_chaos import LedgerChaos, PolicyConformanceError
+from tfdist_ext._src.tools.testing.outcomes import Failure, Outcome, WorkerJobError, WorkerJobTimeout
+from tfdist_ext._src.tools.testing.policy_conformance import check_update_policy
+from tfdist_ext._src.tools.testing.worker_group import WorkerGroup, start_group, start_processes
+from tfdist_ext._src.tools.testing.worker_pool import WorkerPool
 
 __all__ = [
     "Failure",

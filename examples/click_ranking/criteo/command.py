@@ -33,7 +33,7 @@ def create_parser(description: str) -> argparse.ArgumentParser:
 
 def launch(module: str, strategy: str, flags: list[str], *launcher_flags: str) -> None:
     """Runs `module` on a local cluster with this process's flags and `flags`, and exits if the job fails."""
-    launcher = f"-m tfdist_ext.launch.command run {_LOCAL_TASKS[strategy]} --max-restarts 1".split()
+    launcher = f"-m tfdist_ext run {_LOCAL_TASKS[strategy]} --max-restarts 1".split()
     task = [sys.executable, "-m", module, *sys.argv[1:], *flags]
     if status := subprocess.call([sys.executable, *launcher, *launcher_flags, "--", *task]):
         sys.exit(status)

@@ -11,7 +11,7 @@ import tensorflow as tf
 
 from examples.click_ranking.criteo import columns, errors, files
 from examples.click_ranking.criteo.columns import NAMES
-from tfdist_ext.data.workers.worker_dataset import WorkerDataset
+from tfdist_ext._src.parameter_server.data.worker_dataset import WorkerDataset
 
 ROWS = [
     [

@@ -9,10 +9,10 @@ import tensorflow as tf
 import tfdist_ext
 from tests.conformance.datasets import programs
 from tests.conformance.datasets.recipe import Situation
-from tfdist_ext.checkpoint.state.input_piece import input_piece
-from tfdist_ext.checkpoint.state.input_position import InputPosition
-from tfdist_ext.data.workers.shard_reader import ShardReader
-from tfdist_ext.data.workers.worker_dataset import WorkerDataset
+from tfdist_ext._src.checkpoint.state.input_piece import input_piece
+from tfdist_ext._src.checkpoint.state.input_position import InputPosition
+from tfdist_ext._src.parameter_server.data.shard_reader import ShardReader
+from tfdist_ext._src.parameter_server.data.worker_dataset import WorkerDataset
 
 SEED = 7
 NUM_SHARDS = 3

@@ -6,6 +6,7 @@ from tests.conformance.datasets import page, programs, sweep
 from tests.conformance.datasets.catalogue import catalogue
 from tests.conformance.datasets.known import NOT_RUN, REFUSED
 
+pytestmark = pytest.mark.processes
 TRIED = {name.partition(",")[0] for name in programs.RECIPES}
 
 

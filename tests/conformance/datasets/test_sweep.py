@@ -4,7 +4,7 @@ import pytest
 
 from tests.conformance.datasets import programs, sweep
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.processes, pytest.mark.full]
 
 
 def test_every_public_name_gives_the_rows_of_one_device_or_is_refused_by_name(worker_pool):

@@ -5,7 +5,7 @@ import numpy as np
 import tensorflow as tf
 
 from tests.conformance.matrix import analyzed
-from tests.single_host import programs_of_a_kind as custom
+from tests.synchronous.mirrored import programs_of_a_kind as custom
 
 
 def full_batches(arrays, batch_size):

@@ -9,8 +9,8 @@ import numpy as np
 import tensorflow as tf
 
 from tests.conformance.matrix import analyzed, boundary, models
-from tests.single_host import optimizer_arguments, oracle
-from tests.single_host import programs_of_a_kind as custom
+from tests.synchronous.mirrored import optimizer_arguments, oracle
+from tests.synchronous.mirrored import programs_of_a_kind as custom
 
 EXAMPLES, BATCH_SIZE = 12, 4
 MIRRORED, WORKERS, ROUNDS, SEQUENTIAL = "mirrored 2", "workers", "rounds", "one at a time"

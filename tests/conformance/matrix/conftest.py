@@ -4,10 +4,10 @@ import functools
 
 import pytest
 
+from tests.collectives.mpi.ranks import MpiPool
 from tests.conformance.matrix import elastic
 from tests.conformance.matrix.cases import COLLECTIVES
 from tests.conformance.matrix.running import LAYOUTS, MPI, run_case
-from tests.processes.mpi.ranks import MpiPool
 from tfdist_ext.testing import WorkerPool
 
 

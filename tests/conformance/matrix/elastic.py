@@ -10,8 +10,8 @@ import random
 import tensorflow as tf
 
 import tfdist_ext
-from tfdist_ext.elastic import membership
-from tfdist_ext.elastic.active_group import ActiveGroup
+from tfdist_ext._src.collectives.elastic import membership
+from tfdist_ext._src.collectives.elastic.active_group import ActiveGroup
 
 LAYOUT = "elastic"
 FAULTS_PER_COLLECTIVE = 0.04

@@ -4,8 +4,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from tests.single_host import oracle
-from tests.single_host import programs_of_a_kind as custom
+from tests.synchronous.mirrored import oracle
+from tests.synchronous.mirrored import programs_of_a_kind as custom
 
 
 def sgd():

@@ -11,7 +11,7 @@ import tfdist_ext
 from tests.conformance import places
 from tests.conformance.matrix import elastic
 from tests.conformance.matrix.cases import BATCH_SIZE, CASES, COLLECTIVES
-from tests.one_device import in_written_order
+from tests.support.one_device import in_written_order
 from tfdist_ext import events
 
 # A process keeps TensorFlow's collectives, and with them the cluster of its first case.

@@ -8,10 +8,11 @@ import pytest
 
 from tests.conformance.matrix import elastic
 from tests.conformance.matrix.cases import CASES, GROUPS, WORKERS
-from tests.processes.multi_worker.agreement import assert_identical
-from tests.single_host import oracle
+from tests.synchronous.mirrored import oracle
+from tests.synchronous.multi_worker.agreement import assert_identical
 from tfdist_ext.testing import WorkerJobError
 
+pytestmark = pytest.mark.processes
 KINDS = ("mirrored 2", "workers", "rounds", "one at a time")
 IN_CI = {
     ("Adam with global_clipnorm", "workers 2x2"),

@@ -4,9 +4,11 @@ import pytest
 
 from tests.conformance.matrix.cases import CASES, WORKERS
 from tests.conformance.matrix.running import MPI
-from tests.processes.multi_worker.agreement import assert_identical
-from tests.single_host import oracle
-from tfdist_ext.launch import mpi
+from tests.synchronous.mirrored import oracle
+from tests.synchronous.multi_worker.agreement import assert_identical
+from tfdist_ext._src.tools.launch.jobs import mpi
+
+pytestmark = [pytest.mark.processes, pytest.mark.mpi]
 
 
 @pytest.mark.full

@@ -1,6 +1,7 @@
 """The generated pictures in `docs/images`. Each has a module of its name with a function `write(path)`."""
 
 NAMES = (
+    "layers.svg",
     "roles.svg",
     "synchronous-step.svg",
     "update-policies.svg",

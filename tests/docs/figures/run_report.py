@@ -9,9 +9,9 @@ import time
 
 from PIL import Image, ImageOps
 
-from tests.unit.diagnostics import recorded
-from tfdist_ext.diagnostics.report import run_page
-from tfdist_ext.diagnostics.report.summary import summary_of
+from tests.tools.diagnostics import recorded
+from tfdist_ext._src.tools.diagnostics.report import run_page
+from tfdist_ext._src.tools.diagnostics.report.summary import summary_of
 
 BROWSER = next(filter(shutil.which, ["chromium", "chromium-browser", "google-chrome"]), None)
 _FLAGS = (

@@ -3,7 +3,7 @@
 import numpy as np
 
 from tests.docs.figures.canvas import BLUE, GRAY, ORANGE, Canvas
-from tfdist_ext.sharding.layout import RowLayout
+from tfdist_ext._src.sharding.layout import RowLayout
 
 NUM_ROWS, BATCHES, COLORS = 16, ([2, 9, 14, 9], [13, 6, 0, 6]), (BLUE, ORANGE)
 

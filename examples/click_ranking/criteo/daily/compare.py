@@ -12,7 +12,7 @@ import tensorflow as tf
 from examples.click_ranking import quality
 from examples.click_ranking.criteo.daily import drift, journal, tasks
 from examples.click_ranking.criteo.daily.model import EMBEDDING_WIDTH, Table
-from tfdist_ext.sharding.dynamic import index
+from tfdist_ext._src.sharding.dynamic import index
 
 # A float32 row and its Adagrad accumulator.
 _ROW_BYTES = 2 * 4 * EMBEDDING_WIDTH

@@ -15,8 +15,8 @@ from examples.click_ranking.criteo.daily import compare, drift, journal, tasks
 from examples.click_ranking.criteo.daily.__main__ import create_parser
 from examples.click_ranking.criteo.daily.model import Table, build_model, inputs_of
 from examples.click_ranking.criteo.job_test import SERVE
+from tfdist_ext._src.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint import warm_start
-from tfdist_ext.checkpoint.stores.opening import open_directory
 
 pytestmark = pytest.mark.usefixtures("preloaded_python")
 

@@ -1,5 +1,0 @@
-"""Fixtures of the embedding tests."""
-
-from tests.single_host.conftest import clean_keras, float64
-
-__all__ = ["clean_keras", "float64"]

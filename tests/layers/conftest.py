@@ -1,0 +1,5 @@
+"""Fixtures of the embedding tests."""
+
+from tests.synchronous.mirrored.conftest import clean_keras, float64
+
+__all__ = ["clean_keras", "float64"]

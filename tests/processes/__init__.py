@@ -1,1 +1,0 @@
-"""Tests that start processes, in folders named after those of the package."""

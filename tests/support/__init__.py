@@ -1,0 +1,1 @@
+"""Helpers, emulators and pytest plugins that several folders share."""

@@ -1,0 +1,1 @@
+"""The implementation, in layers; see docs/design/architecture.md. Nothing here is public."""

@@ -1,0 +1,1 @@
+"""Errors, events, contracts and small utilities that all layers use."""

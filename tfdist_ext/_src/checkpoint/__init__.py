@@ -1,0 +1,1 @@
+"""Checkpoints of the full training state, for fault-tolerant training and exact resume."""

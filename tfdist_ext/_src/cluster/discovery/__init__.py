@@ -1,0 +1,1 @@
+"""Finds the cluster, and the strategy that suits it, in the environment."""

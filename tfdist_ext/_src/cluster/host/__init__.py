@@ -1,0 +1,1 @@
+"""The CPUs, accelerators, ports and files that the tasks of one host share."""

@@ -1,0 +1,1 @@
+"""Starts TensorFlow's servers, and lets a chief query and stop them."""

@@ -1,0 +1,58 @@
+"""Computes fingerprints of the operations and constants of graphs, without the names that a process generates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import tensorflow as tf
+
+from tfdist_ext._src.base import compat
+from tfdist_ext._src.step.inputs import fingerprints
+
+
+def nodes_of(graph: tf.Graph) -> Iterator[Any]:
+    """Yields the NodeDef of each operation of a graph and of the functions that it calls."""
+    return (node for operation in graph.get_operations() for node in compat.nested_nodes(operation))
+
+
+def of_nodes(nodes: Iterable[Any], *, with_seeds: bool = False, with_strings: bool = True) -> list[str]:
+    """Returns a fingerprint of the type and constants of each NodeDef, for comparisons between running tasks.
+
+    Args:
+        nodes: The operations.
+        with_seeds: Whether the seeds of random operations count.
+        with_strings: Whether string tensors count. String attributes never do, because many hold generated names.
+    """
+    ignored = ("_",) if with_seeds else ("_", "seed")
+
+    def counts(name: str, value: Any) -> bool:
+        is_constant = value.WhichOneof("value") in ("tensor", "i", "f", "b") or value.list.f or value.list.i
+        is_string = value.tensor.dtype == tf.string.as_datatype_enum
+        return is_constant and not name.startswith(ignored) and (with_strings or not is_string)
+
+    return [
+        _of_node(node, [name for name in sorted(node.attr) if counts(name, node.attr[name])])
+        for node in nodes
+    ]
+
+
+def stored(nodes: Iterable[Any]) -> list[str]:
+    """Returns the fingerprints that checkpoints hold, of each type, constant tensor and seed. They must not change."""
+    return sorted(
+        _of_node(node, [name for name in ("value", "seed", "seed2") if name in node.attr]) for node in nodes
+    )
+
+
+def stored_float_lists(nodes: Iterable[Any]) -> list[str]:
+    """Returns the fingerprints of the lists of floats, such as bucket boundaries, which `stored` does not cover.
+
+    Checkpoints hold them separately, because those of earlier releases lack them.
+    """
+    found = ((node, sorted(name for name, value in node.attr.items() if value.list.f)) for node in nodes)
+    return sorted(_of_node(node, names) for node, names in found if names)
+
+
+def _of_node(node: Any, attributes: Iterable[str]) -> str:
+    values = (node.attr[name].SerializeToString() for name in attributes)
+    return fingerprints.of_bytes(b"/".join([node.op.encode(), *values]))

@@ -1,0 +1,1 @@
+"""Explains, plans and applies the placement of operations and variables on devices."""

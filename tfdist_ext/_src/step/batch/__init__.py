@@ -1,0 +1,1 @@
+"""Operations on the global batch, and declarations for custom steps."""

@@ -1,0 +1,1 @@
+"""What a step needs to know about its input: kinds, batches, fingerprints and seeds."""

@@ -1,0 +1,1 @@
+"""The command line, and everything else that builds on both kinds of strategy."""

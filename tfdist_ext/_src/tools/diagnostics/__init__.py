@@ -1,0 +1,1 @@
+"""Diagnoses a run: its time, stragglers and cost, and its equivalence to one device."""

@@ -1,0 +1,1 @@
+"""`tfdist-ext doctor` and `selftest`, which check an installation and a cluster."""

@@ -1,0 +1,1 @@
+"""The `tfdist-ext` command, and the subcommands that need no folder of their own."""

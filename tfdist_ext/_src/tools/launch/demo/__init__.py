@@ -1,0 +1,1 @@
+"""`tfdist-ext demo`."""

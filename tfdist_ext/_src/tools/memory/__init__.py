@@ -1,0 +1,1 @@
+"""Estimates the memory that workers need, without allocating a model."""

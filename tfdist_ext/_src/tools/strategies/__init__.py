@@ -1,0 +1,1 @@
+"""Chooses a strategy for the environment, and scales settings to it."""

@@ -1,0 +1,1 @@
+"""Tools for testing distributed programs and injecting faults."""

@@ -1,6 +1,0 @@
-"""Keras optimizers for large embedding tables and for asynchronous training."""
-
-from tfdist_ext.optimizers.compensated import CompensatedAdam, CompensatedSGD
-from tfdist_ext.optimizers.row_wise_adagrad import RowWiseAdagrad
-
-__all__ = ["CompensatedAdam", "CompensatedSGD", "RowWiseAdagrad"]
