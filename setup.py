@@ -23,8 +23,8 @@ TPU = [
     "numpy<2.4",
 ]
 PLACEMENT = ["scipy>=1.11"]
-# `tfdist-ext top`, and scalars for TensorBoard.
-REPORT = ["rich>=13.0", "tensorboard>=2.18"]
+# Scalars for TensorBoard.
+REPORT = ["tensorboard>=2.18"]
 # Checkpoints at s3:// and gs:// URLs; fsspec's error names the package for any other store.
 S3 = ["fsspec>=2024.10", "s3fs>=2024.10"]
 CLOUD = [*S3, "gcsfs>=2024.10"]
@@ -98,6 +98,7 @@ setuptools.setup(
         "psutil>=5.9",
         "pyyaml>=6.0",
         "pyzmq>=25.0",
+        "rich>=13.0",
         "tensorflow-datasets>=4.9.6",
     ],
     extras_require={

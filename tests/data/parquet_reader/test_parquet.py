@@ -277,16 +277,12 @@ def test_a_file_that_is_replaced_is_reported(num_read, tmp_path, small_chunks):
         list(batches)
 
 
-@pytest.mark.parametrize("scheme", ["file", "memory", "ram"])
+@pytest.mark.parametrize("scheme", ["file", "memory"])
 def test_urls(scheme, tmp_path):
     content = pathlib.Path(write(tmp_path / "local", table(), row_group_size=3)).read_bytes()
-    folder = f"{scheme}://{tmp_path if scheme == 'file' else ''}/{uuid.uuid4().hex}".replace(
-        "ram:///", "ram://"
-    )
-    if scheme == "ram":
-        tf.io.gfile.makedirs(f"{folder}/day=1")
+    folder = f"{scheme}://{tmp_path if scheme == 'file' else ''}/{uuid.uuid4().hex}"
     for name in ("day=1/part-0", "day=1/_SUCCESS"):
-        with (tf.io.gfile.GFile if scheme == "ram" else fsspec.open)(f"{folder}/{name}", "wb") as file:
+        with fsspec.open(f"{folder}/{name}", "wb") as file:
             file.write(content)
     for pattern in (folder, f"{folder}/*/*"):
         assert rows_of(parquet(pattern, 4)) == ROWS | {"day": [1] * 7}

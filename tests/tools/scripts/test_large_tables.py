@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import tensorflow as tf
 
-from tests.tools.scripts.programs import recommender
 from tests.support.tiers import short
 from tests.synchronous.mirrored.conftest import clean_keras, float64
 from tests.tools.scripts import jobs
+from tests.tools.scripts.programs import recommender
 from tfdist_ext._src.checkpoint.format.layout import ATTACHED
 from tfdist_ext._src.checkpoint.stores.opening import open_directory
 from tfdist_ext.checkpoint import export_model

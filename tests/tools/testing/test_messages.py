@@ -1,6 +1,8 @@
 """What crosses to another process arrives as it was, and nothing else crosses."""
 
 import io
+import os
+import types
 
 import ml_dtypes
 import numpy as np
@@ -65,10 +67,14 @@ def test_a_tensor_arrives_as_an_array():
     assert over_the_wire((Tensor(),))[0].tolist() == [1, 1]
 
 
+def test_named_tuples_and_mappings_arrive_as_plain_ones():
+    assert over_the_wire(types.MappingProxyType({"size": os.terminal_size((2, 3))})) == {"size": (2, 3)}
+
+
 def test_what_does_not_cross_is_named_with_its_place():
-    with pytest.raises(TypeError, match=r"value\['a'\]\[1\] is a set"):
-        over_the_wire({"a": [1, {2}]})
-    with pytest.raises(TypeError, match="array of Python objects"):
+    with pytest.raises(TypeError, match=r"`value\['a'\]\[1\]` is a builtins.range"):
+        over_the_wire({"a": [1, range(2)]})
+    with pytest.raises(TypeError, match="is a numpy.ndarray, which cannot"):
         over_the_wire([np.array([object()])])
 
 

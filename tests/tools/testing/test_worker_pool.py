@@ -92,7 +92,10 @@ def test_a_process_that_dies_is_reported_with_its_signal_and_last_words(pool):
 
 def test_a_result_that_cannot_cross_is_named(pool):
     (outcome,) = pool.outcomes(programs.return_unsendable, num_workers=1)
-    assert outcome.failure.is_a(TypeError) and "the result['a'][1] is a object" in outcome.failure.message
+    assert (
+        outcome.failure.is_a(TypeError)
+        and "`the result['a'][1]` is a builtins.object" in outcome.failure.message
+    )
 
 
 @pytest.mark.full

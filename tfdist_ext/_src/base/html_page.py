@@ -77,16 +77,3 @@ def table(head: Sequence[str], rows: Iterable[Sequence[object]], num_text: int) 
 def bullets(lines: Iterable[object]) -> str:
     """Returns a list of sentences."""
     return "<ul>" + "".join(f"<li>{sentence(line)}</li>" for line in lines) + "</ul>"
-
-
-def size(num_bytes: float) -> str:
-    """Returns a number of bytes as people read it.
-
-    Example:
-        >>> size(1536), size(12)
-        ('1.50 KiB', '12 B')
-    """
-    for unit, one in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
-        if num_bytes >= one:
-            return f"{num_bytes / one:.2f} {unit}"
-    return f"{num_bytes:,.0f} B"

@@ -7,14 +7,10 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Callable
 from typing import Any
 
-from tfdist_ext._src.base.input_limits import MAX_BYTES, MAX_DEPTH, MAX_STORED_BYTES
-
-TOO_DEEP = f"is nested deeper than the limit of {MAX_DEPTH} levels"
-_STRING_OR_BRACKET = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[\[\]{}]')
+from tfdist_ext._src.base.input_limits import MAX_BYTES, MAX_STORED_BYTES
 
 
 def read_bytes(path: str | os.PathLike[str], max_bytes: int = MAX_STORED_BYTES) -> bytes:
@@ -56,12 +52,6 @@ def parse(
         ValueError: The text is invalid, too large or too deeply nested.
     """
     text = _text(text, max_bytes)
-    if text.count("[") + text.count("{") > MAX_DEPTH:
-        depth = 0
-        for token in _STRING_OR_BRACKET.finditer(text):
-            depth += (token[0] in "[{") - (token[0] in "]}")
-            if depth > MAX_DEPTH:
-                raise ValueError(TOO_DEEP)
     duplicates: list[str] = []
     constants: list[str] = []
 
@@ -81,7 +71,9 @@ def parse(
         )
     except json.JSONDecodeError as error:
         around = text[max(0, error.pos - 20) : error.pos + 20]
-        raise ValueError(f"is not JSON: {error}; near {around!r}{_hint(text, error.pos)}") from None
+        raise ValueError(f"is not JSON: {error}; near {around!r}") from None
+    except RecursionError:
+        raise ValueError("is nested too deeply") from None
     except ValueError:
         raise ValueError("has a number with too many digits") from None
     if constants:
@@ -105,17 +97,3 @@ def _text(data: str | bytes, max_bytes: int) -> str:
 def shortened(text: str, limit: int = 80) -> str:
     """Returns a string for a message, without its middle if it has more than `limit` characters."""
     return text if len(text) <= limit else f"{text[: limit // 2]} ... {text[-(limit // 2) :]}"
-
-
-def _hint(text: str, position: int) -> str:
-    before, after = text[:position].rstrip(), text[position:]
-    if after.startswith(("//", "/*", "#")):
-        return ". JSON does not allow comments"
-    # Python 3.13 points at the comma, and earlier versions at the bracket.
-    if re.match(r".?,\s*[\]}]", before[-1:] + after):
-        return ". Remove the trailing comma"
-    if re.fullmatch(r"\d,\d", before[-2:] + after[:1]):
-        return ". Use a decimal point, not a comma"
-    if after.startswith(("\u201c", "\u201d", "\u201e")):
-        return ". JSON requires straight double quotes"
-    return ". JSON requires double quotes, not single ones" if "'" in text else ""

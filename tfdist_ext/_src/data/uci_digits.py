@@ -8,18 +8,14 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-import pathlib
 from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 import tensorflow_datasets as tfds
 
-from tfdist_ext._src.base import operating_system
+from tfdist_ext._src.cluster.host import file_locks
 from tfdist_ext._src.data import digits_file
-
-if operating_system.IS_POSIX:
-    import fcntl
 
 _CITATION = """\
 @misc{alpaydin1998optical,
@@ -102,18 +98,14 @@ class _OfflineInfo(tfds.core.DatasetInfo):
         """Does nothing; TensorFlow Datasets' own leaves an empty folder in /tmp each time."""
 
 
-@contextlib.contextmanager
-def _one_at_a_time(directory: Any) -> Iterator[None]:
-    """Holds a lock that the kernel takes back if this process dies.
+def _one_at_a_time(directory: Any) -> contextlib.AbstractContextManager[object]:
+    """Returns a lock that the kernel takes back if this process dies.
 
     TensorFlow Datasets writes elsewhere and renames at the end, so that readers never see half a data set;
     but of two writers the second one's rename fails.
     """
-    if "://" in os.fspath(directory) or not operating_system.IS_POSIX:
-        yield  # An object store has no locks; there, prepare once before starting the workers.
-        return
-    local = pathlib.Path(directory)
-    local.mkdir(parents=True, exist_ok=True)
-    with (local / ".lock").open("a") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
+    if "://" in os.fspath(directory):
+        return (
+            contextlib.nullcontext()
+        )  # An object store has no locks, so prepare before starting the workers.
+    return file_locks.locked(os.path.join(directory, ".lock"))

@@ -70,12 +70,12 @@ def damage(path, step):
 def test_the_list(path, capsys):
     assert inspect.main([path]) == 0
     assert capsys.readouterr().out.splitlines() == [
-        "step  epoch/batch  age   size  state     metrics",
-        " 500          1/0  2 h    7 B  complete  loss=0.25",
-        "1000          2/7  2 h    7 B  complete  loss=nan, val_accuracy=0.5",
-        "1500          3/0  2 h  12 kB  complete",
+        "step  epoch/batch  age      size  state     metrics",
+        " 500          1/0  2 h       7 B  complete  loss=0.25",
+        "1000          2/7  2 h       7 B  complete  loss=nan, val_accuracy=0.5",
+        "1500          3/0  2 h  11.7 KiB  complete",
         "",
-        "3 checkpoints, 12 kB. Step 1500 is the newest without a problem.",
+        "3 checkpoints, 11.7 KiB. Step 1500 is the newest without a problem.",
         "complete: every file exists and has the expected size; "
         "`--verify` reads the tensors too and compares checksums.",
     ]
@@ -90,7 +90,7 @@ def test_a_damaged_checkpoint_is_told_and_fails_the_command(path, capsys):
     assert inspect.main([path]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert lines[3:7] == [
-        "1500          3/0  2 h  12 kB  PROBLEM",
+        "1500          3/0  2 h  11.7 KiB  PROBLEM",
         "  PROBLEM: state is damaged: its checksum does not match the saved one.",
         "2000            ?    ?      ?  PROBLEM",
         f"  PROBLEM: {manifest} is damaged: it is not JSON: Expecting property name enclosed in double quotes: "
@@ -103,8 +103,8 @@ def test_all_about_one_step(path, capsys):
     assert inspect.main([path, "--step", "1500"]) == 0
     folder = CheckpointDirectory(path).newest_first()[0].path
     assert capsys.readouterr().out.splitlines() == [
-        "step  epoch/batch  age   size  state     metrics",
-        "1500          3/0  2 h  12 kB  complete",
+        "step  epoch/batch  age      size  state     metrics",
+        "1500          3/0  2 h  11.7 KiB  complete",
         "",
         f"Folder: {folder}",
         "Made by: tensorflow 2.21.0, strategy MirroredStrategy; workers worker:0 worker:1",
@@ -114,8 +114,8 @@ def test_all_about_one_step(path, capsys):
         "  model           captured",
         "  input position  NOT CAPTURED: the dataset is a Python generator",
         "",
-        "2 tensors, 12 kB:",
-        "  dense/kernel  float32 [300, 10]  12 kB",
+        "2 tensors, 11.7 KiB:",
+        "  dense/kernel  float32 [300, 10]  11.7 KiB",
         "  text          string []",
     ]
 

@@ -74,13 +74,13 @@ def test_the_variable_may_have_a_byte_order_mark_and_brackets_in_strings():
         (b"", "is empty"),
         (b"\xef\xbb\xbf\r\n", "is empty"),
         (b'{"caf\xe9": 1}', "save it as UTF-8"),
-        (b'{"a": 1,\n}', "trailing comma"),
+        (b'{"a": 1,\n}', "is not JSON"),
         (b'{"a": 1\n// hourly\n}', "line 2"),
-        (b"# hourly\n{}", "comments"),
-        (b'{"a": 0,5}', "decimal point"),
-        ("{\u201ca\u201d: 1}".encode(), "straight double quotes"),
+        (b"# hourly\n{}", "line 1 column 1"),
+        (b'{"a": 0,5}', "line 1 column 9"),
+        ("{\u201ca\u201d: 1}".encode(), "double quotes"),
         (b'{"a": 1, "a": 2}', "twice"),
-        pytest.param(b"[" * 2000 + b"]" * 2000, "limit of 64 levels", id="deep"),
+        pytest.param(b"[" * 10**6 + b"]" * 10**6, "nested too deeply", id="deep"),
         pytest.param(b"1" * 5000, "too many digits", id="digits"),
     ],
 )
@@ -138,7 +138,7 @@ def test_the_report_of_a_diverged_run_is_valid_json():
     assert report._json({"loss": [float("nan"), float("inf"), 0.1]}) == '{"loss": [null, null, 0.1]}\n'
 
 
-DEEP = "[" * 100_000 + "]" * 100_000
+DEEP = "[" * 10**6 + "]" * 10**6
 MANIFEST = "manifest kubernetes --image i"
 POD = f"{MANIFEST} --pod-template input"
 
@@ -206,7 +206,7 @@ def test_an_excessive_node_list(hosts):
 
 @pytest.mark.parametrize("kind", [Plan, PlacementTable, Manifest])
 def test_deep_stored_json(kind):
-    with pytest.raises((ValueError, CheckpointCorruptError), match="limit of 64 levels"):
+    with pytest.raises((ValueError, CheckpointCorruptError), match="nested too deeply"):
         kind.from_json(DEEP)
 
 
@@ -216,7 +216,7 @@ def test_an_excessive_run_record(tmp_path, capsys):
         file.truncate(2**30)
         assert report.main([str(tmp_path)]) == 1 and "limit of 64 MiB" in capsys.readouterr().err
         print(DEEP, file=file, flush=True)
-        assert report.main([str(tmp_path)]) == 1 and "limit of 64 levels" in capsys.readouterr().err
+        assert report.main([str(tmp_path)]) == 1 and "nested too deeply" in capsys.readouterr().err
 
 
 PLAN = Plan(

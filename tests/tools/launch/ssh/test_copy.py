@@ -175,7 +175,7 @@ def test_included_data_has_no_size_limit_and_is_sent_once(project, tmp_path, mon
     flags = {"includes": ["./data/train/"], "excludes": ["big"]}
     first, second = Job(project, "a", **flags), Job(project, "b", **flags)
     assert read(second.directory) == {"train.py": "1", "data/train/a": large, "data/train/empty": ""}
-    assert (first.sent, second.sent) == ("3 files (2.86 MiB)", None)
+    assert (first.sent, second.sent) == ("3 files (2.9 MiB)", None)
     shared = [(job.directory / "data/train/a").stat() for job in (first, second)]
     assert os.path.samestat(*shared) and shared[0].st_mode & 0o222 == 0
     for path, message in [("../disk", "inside"), (".", "inside"), ("typo", "no such file")]:
@@ -236,7 +236,7 @@ def test_results_come_home_without_the_checkpoints(project):
     write(project, {"notes": "edited"})
     arrived, (note,) = job.fetch()
     assert read(project) == {"train.py": "1", "notes": "edited", "input": "old", **results}
-    assert arrived == "fetched 5 files (2.38 MiB): latest, logs/, model, model.json, run/"
+    assert arrived == "fetched 5 files (2.4 MiB): latest, logs/, model, model.json, run/"
     assert os.readlink(project / "latest") == "logs" and "removed input on its host, but not here" in note
     assert job.fetch()[0] is None
     job.fetch(with_checkpoints=True)

@@ -10,8 +10,6 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-import tensorflow as tf
-
 from tfdist_ext._src.data import messages
 
 RETRY_SECONDS = (0.25, 1.0, 4.0)
@@ -50,6 +48,8 @@ class Storage(abc.ABC):
 
 
 class _Local(Storage):
+    """Unlike fsspec, it follows links to directories and keeps relative paths."""
+
     def glob(self, pattern: str) -> list[str]:
         return glob.glob(pattern, recursive=True)
 
@@ -133,43 +133,13 @@ class _Fsspec(Storage):
         return content
 
 
-class _TensorFlow(Storage):
-    def glob(self, pattern: str) -> list[str]:
-        return list(tf.io.gfile.glob(pattern))
-
-    def exists(self, path: str) -> bool:
-        return bool(tf.io.gfile.exists(path))
-
-    def files_in(self, path: str) -> list[str] | None:
-        if not tf.io.gfile.isdir(path):
-            return None
-        found = []
-        # `gfile.walk` reports a directory that it cannot list as empty.
-        for name in (name.rstrip("/") for name in tf.io.gfile.listdir(path)):
-            inner = self.files_in(f"{path.rstrip('/')}/{name}")
-            found += [name] if inner is None else [f"{name}/{one}" for one in inner]
-        return found
-
-    def names_in(self, path: str) -> list[str] | None:
-        return [name.rstrip("/") for name in tf.io.gfile.listdir(path)] if tf.io.gfile.isdir(path) else None
-
-    def status(self, path: str) -> tuple[int, str]:
-        status = tf.io.gfile.stat(path)
-        return status.length, str(status.mtime_nsec)
-
-    def read(self, path: str, start: int, stop: int) -> bytes:
-        with tf.io.gfile.GFile(path, "rb") as file:
-            file.seek(start)
-            return bytes(file.read(stop - start))
-
-
 def is_url(path: str) -> bool:
     """Returns whether a path has a scheme."""
     return "://" in path
 
 
 def of(path: str) -> Storage:
-    """Returns the file system of a path. fsspec takes precedence over TensorFlow for a scheme that both know.
+    """Returns the file system of a path.
 
     Raises:
         ImportError: No installed package supports the scheme.
@@ -179,8 +149,6 @@ def of(path: str) -> Storage:
     try:
         return _Fsspec(path)
     except (ImportError, ValueError) as error:
-        if path.partition("://")[0] in tf.io.gfile.get_registered_schemes():
-            return _TensorFlow()
         raise ImportError(
             f"No installed package can open {path} ({error}). Install tfdist_ext with the `parquet` extra, and with "
             "the `cloud` extra for s3:// and gs://."
@@ -193,7 +161,7 @@ def retried(path: str, request: Callable[[], _Result]) -> _Result:
     while True:
         try:
             return request()
-        except (FileNotFoundError, tf.errors.NotFoundError):
+        except FileNotFoundError:
             raise FileNotFoundError(f"{path} does not exist. Every worker must be able to read it.") from None
         except PermissionError:
             raise
@@ -218,7 +186,7 @@ def visible_names(path: str, is_log: bool = False) -> list[str] | None:
             return system.names_in(path)
         except (FileNotFoundError, NotADirectoryError):
             return None
-        except (PermissionError, tf.errors.PermissionDeniedError) as error:
+        except PermissionError as error:
             return error
 
     try:

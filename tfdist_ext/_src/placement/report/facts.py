@@ -8,6 +8,7 @@ import json
 import os
 import pathlib
 
+from tfdist_ext._src.base import plain_text
 from tfdist_ext._src.placement.model.schedule import Schedule, Transfer
 from tfdist_ext._src.placement.report import report_html
 
@@ -127,18 +128,16 @@ class Report:
 
     def __str__(self) -> str:
         measured = "" if self.measured_seconds is None else f", {1e3 * self.measured_seconds:.3f} ms measured"
-        width = max(len(row.device) for row in self.devices)
+        rows = [
+            [row.device, str(row.num_operations), f"{row.flops:.3g}", f"{row.variable_bytes:,}", f"{row.slot_bytes:,}",
+             f"{row.peak_bytes:,}", f"{1e3 * row.busy_seconds:.3f} ms"]
+            for row in self.devices[:_MOST_DEVICES]
+        ]  # fmt: skip
         lines = [
             f"{self.function}: {len(self.operations)} operations, {1e3 * self.predicted_seconds:.3f} ms predicted"
             f"{measured}, {self.cut_bytes:,} bytes cross",
-            f"{'device':<{width}} {'operations':>10} {'FLOPs':>10} {'variables':>12} {'slots':>12} "
-            f"{'peak':>12} {'busy':>10}",
+            *plain_text.table(["device operations FLOPs variables slots peak busy".split(), *rows], "<>"),
         ]
-        for row in self.devices[:_MOST_DEVICES]:
-            lines.append(
-                f"{row.device:<{width}} {row.num_operations:>10} {row.flops:>10.3g} {row.variable_bytes:>12,} "
-                f"{row.slot_bytes:>12,} {row.peak_bytes:>12,} {1e3 * row.busy_seconds:>7.3f} ms"
-            )
         if len(self.devices) > _MOST_DEVICES:
             lines.append(f"and {len(self.devices) - _MOST_DEVICES} more devices")
         lines += _section("memory", self.memory, _MOST_DEVICES + 1) + _section(

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from tfdist_ext._src.base import html_page
-from tfdist_ext._src.base.html_page import bullets, size, table, text
+from tfdist_ext._src.base.html_page import bullets, table, text
+from tfdist_ext._src.base.plain_text import size
 
 _STYLE = """
 rect { stroke: Canvas; stroke-width: .6; }

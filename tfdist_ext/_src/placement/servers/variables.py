@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tfdist_ext._src.base import format_versions, strict_json
+from tfdist_ext._src.base import format_versions, plain_text, strict_json
 from tfdist_ext._src.base.input_limits import MAX_TASKS
 
 TABLE_FORMAT = 1
@@ -221,9 +221,5 @@ class PlacementTable:
             mine = [row for row in self.rows if row.task == task]
             own, slots = sum(row.num_bytes for row in mine), sum(row.slot_bytes for row in mine)
             lines.append(("total", f"{own:,}", f"{slots:,}", f"ps:{task}"))
-        widths = [max(len(line[column]) for line in lines) for column in range(4)]
-        texts = [
-            f"{name:<{widths[0]}}  {size:>{widths[1]}}  {slots:>{widths[2]}}  {task}"
-            for name, size, slots, task in lines
-        ]
+        texts = plain_text.table(lines, "<>><")
         return "\n".join([*texts, f"imbalance {self.imbalance:.2f} (fullest / mean)"])

@@ -10,6 +10,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
+from tfdist_ext._src.base import plain_text
 from tfdist_ext._src.sharding.worker_layout import Layout
 from tfdist_ext._src.tools.memory import unallocated
 from tfdist_ext._src.tools.memory.activations import Activations
@@ -59,7 +60,7 @@ class _Table(list[MemoryEstimate]):
         rows = ["layout shard_optimizer weights gradients optimizer activations buffers total".split()]
         for one in self:
             layout = ", ".join(f"{name}={size}" for name, size in vars(one.layout).items() if size > 1)
-            sizes = map(_format_bytes, (*dataclasses.astuple(one)[2:7], one.total_bytes))
+            sizes = map(plain_text.size, (*dataclasses.astuple(one)[2:7], one.total_bytes))
             rows.append(
                 [
                     (layout or "data=1") + ", shard_weights" * one.shard_weights,
@@ -67,14 +68,7 @@ class _Table(list[MemoryEstimate]):
                     *sizes,
                 ]
             )
-        first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-        lines = ["  ".join([row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
-        return "\n".join([*lines, *self.notes])
-
-
-def _format_bytes(size: int) -> str:
-    power = min((size.bit_length() - 1) // 10, 4)
-    return f"{size / 1024**power:.1f} {'KMGT'[power - 1]}iB" if power > 0 else f"{size} B"
+        return "\n".join([*plain_text.table(rows, "<>"), *self.notes])
 
 
 def estimate_memory(
@@ -163,7 +157,7 @@ def _compare(estimates: Callable[[Layout, bool], Iterator[MemoryEstimate]], num_
     try:
         if num_workers > 1:
             total = next(estimates(Layout(data=num_workers), True)).total_bytes
-            notes["shard_weights"] = f"With shard_weights=True, the total is {_format_bytes(total)}."
+            notes["shard_weights"] = f"With shard_weights=True, the total is {plain_text.size(total)}."
     except ValueError as error:
         notes["shard_weights"] = f"Omitted: {error}"
     for layout in _layouts(num_workers):

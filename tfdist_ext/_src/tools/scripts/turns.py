@@ -14,7 +14,6 @@ import json
 import logging as python_logging
 import multiprocessing
 import os
-import pathlib
 import sys
 import threading
 import time
@@ -22,6 +21,7 @@ import traceback
 from collections.abc import Iterator
 from typing import Any
 
+import psutil
 from absl import logging
 
 from tfdist_ext._src.base import errors, process_exit
@@ -336,7 +336,6 @@ def _log_files() -> set[str]:
 def _written_bytes() -> int | None:
     """Returns what the process has written to storage, which includes native code; None if unknown."""
     try:
-        lines = pathlib.Path("/proc/self/io").read_text().splitlines()
-    except OSError:
+        return int(psutil.Process().io_counters().write_bytes)
+    except (AttributeError, OSError, psutil.Error):  # macOS and some containers have no counters.
         return None
-    return next((int(line.split()[1]) for line in lines if line.startswith("write_bytes:")), None)

@@ -93,7 +93,7 @@ def _make_devices(num_devices: int) -> None:
     tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], devices)
 
 
-def _receive(stream: messages.Reader, jobs: queue.SimpleQueue) -> None:
+def _receive(stream: messages.Stream, jobs: queue.SimpleQueue) -> None:
     """Passes jobs on; when the other end is gone, ends the process even in the middle of a job."""
     try:
         while True:
@@ -104,7 +104,7 @@ def _receive(stream: messages.Reader, jobs: queue.SimpleQueue) -> None:
     process_exit.exit_now(1, flushes=False)
 
 
-def _answer(stream: messages.Writer, job: dict[str, Any]) -> None:
+def _answer(stream: messages.Stream, job: dict[str, Any]) -> None:
     try:
         environment.set_variable(environment.TF_CONFIG, job["tf_config"])
         answer = {"result": _load(job["function"])(**job["arguments"])}

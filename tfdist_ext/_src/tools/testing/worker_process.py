@@ -13,6 +13,8 @@ import threading
 import time
 from typing import Any
 
+import psutil
+
 from tfdist_ext._src.base import operating_system
 from tfdist_ext._src.tools.testing import messages
 from tfdist_ext._src.tools.testing.forked_process import START_SECONDS, ForkedProcess
@@ -236,7 +238,6 @@ class WorkerProcess:
 
 def _is_stopped(pid: int) -> bool:
     try:
-        with open(f"/proc/{pid}/stat") as file:
-            return file.read().rpartition(")")[2].split()[0] == "T"
-    except OSError:
+        return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+    except psutil.Error:
         return False

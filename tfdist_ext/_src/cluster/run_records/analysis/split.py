@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
+from tfdist_ext._src.base import plain_text
 from tfdist_ext._src.cluster.run_records.analysis.run import busy_seconds
 from tfdist_ext._src.cluster.run_records.recording.windows import AFTERWARDS, Record
 
@@ -56,15 +57,7 @@ class TimeSplit:
             ]
             for task, one in self.tasks.items()
         ]  # fmt: skip
-        widths = [max(len(row[column]) for row in [head, *rows]) for column in range(len(head))]
-        lines = [
-            "  ".join(
-                cell.ljust(width) if column == 0 else cell.rjust(width)
-                for column, (cell, width) in enumerate(zip(row, widths, strict=True))
-            )
-            for row in [head, *rows]
-        ]
-        return "\n".join(line.rstrip() for line in lines)
+        return "\n".join(plain_text.table([head, *rows], "<>"))
 
 
 def split_of(kind: str, windows: Mapping[str, Sequence[Record]]) -> TimeSplit:

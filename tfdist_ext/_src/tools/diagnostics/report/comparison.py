@@ -6,6 +6,8 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from tfdist_ext._src.base import plain_text
+
 
 def as_text(names: Sequence[str], summaries: Sequence[Mapping[str, Any]]) -> str:
     """Returns two runs side by side.
@@ -25,12 +27,7 @@ def as_text(names: Sequence[str], summaries: Sequence[Mapping[str, Any]]) -> str
     for name, (one, other) in lines.items():
         ratio = f"{other / one:.2f}" if one > 0 and other > 0 else ""
         rows.append([name, f"{one:,.4g}", f"{other:,.4g}", ratio])
-    widths = [max(len(row[column]) for row in rows) for column in range(4)]
-    return "".join(
-        "  ".join([row[0].ljust(widths[0]), *(c.rjust(w) for c, w in zip(row[1:], widths[1:], strict=True))])
-        + "\n"
-        for row in rows
-    )
+    return "".join(f"{line}\n" for line in plain_text.table(rows, "<>"))
 
 
 def _numbers(summary: Mapping[str, Any]) -> dict[str, float]:

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from tfdist_ext._src.base import html_page
-from tfdist_ext._src.base.html_page import bullets, size, table, text
+from tfdist_ext._src.base.html_page import bullets, table, text
+from tfdist_ext._src.base.plain_text import size
 from tfdist_ext._src.tools.diagnostics.report import charts, hosts, membership, tables
 
 # In the order in which they are drawn.

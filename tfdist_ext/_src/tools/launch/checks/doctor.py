@@ -9,7 +9,7 @@ import errno
 import sys
 from collections.abc import Sequence
 
-from tfdist_ext._src.base import json_input
+from tfdist_ext._src.base import json_input, plain_text
 from tfdist_ext._src.base.errors import TfdistError
 from tfdist_ext._src.cluster import environment
 from tfdist_ext._src.cluster.addresses import is_loopback, split_address
@@ -266,11 +266,8 @@ def _first(items: Sequence[str]) -> list[str]:
 
 
 def _table(probes: Sequence[Probe]) -> list[str]:
-    width = max((len(probe.address) for probe in probes), default=0)
-    return [
-        f"  {str(probe.task):<13} {probe.address:<{width}}  {probe.outcome:<12} {probe.seconds:6.3f} s"
-        for probe in probes
-    ]
+    rows = [(str(probe.task), probe.address, probe.outcome, f"{probe.seconds:.3f} s") for probe in probes]
+    return [f"  {line}" for line in plain_text.table(rows, "<<<>")]
 
 
 def _problems_of(probes: Sequence[Probe]) -> list[str]:

@@ -8,6 +8,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from tfdist_ext._src.base import plain_text
 from tfdist_ext._src.base.strict_json import float_to_json
 from tfdist_ext._src.checkpoint.format.manifest import CheckpointRecord, Manifest, TensorRecord
 from tfdist_ext._src.checkpoint.format.stacks import Stack
@@ -132,26 +133,6 @@ def as_json(one: Inspected, now_unix_seconds: float, *, with_details: bool) -> d
     return fields
 
 
-def size_text(num_bytes: float) -> str:
-    """Writes a size.
-
-    Args:
-        num_bytes: The size.
-
-    Returns:
-        Text of three digits or so.
-
-    Example:
-        >>> size_text(999), size_text(1234), size_text(5_600_000_000)
-        ('999 B', '1.23 kB', '5.6 GB')
-    """
-    power = 0
-    while num_bytes >= 999.5 and power < 5:
-        num_bytes /= 1000
-        power += 1
-    return f"{num_bytes:.3g} {['B', 'kB', 'MB', 'GB', 'TB', 'PB'][power]}"
-
-
 def age_text(seconds: float) -> str:
     """Writes an age.
 
@@ -172,10 +153,10 @@ def age_text(seconds: float) -> str:
 
 def _table(found: Sequence[Inspected], now_unix_seconds: float) -> list[str]:
     cells = [_cells(one, now_unix_seconds) for one in found]
-    widths = [max(len(row[column]) for row in [_HEADINGS, *cells]) for column in range(len(_HEADINGS))]
-    lines = [_aligned(_HEADINGS, widths)]
-    for one, row in zip(found, cells, strict=True):
-        lines.append(_aligned(row, widths))
+    head, *rows = plain_text.table([_HEADINGS, *cells], ">>>><")
+    lines = [head]
+    for one, row in zip(found, rows, strict=True):
+        lines.append(row)
         if one.problem is not None:
             lines.append(f"  PROBLEM: {one.problem}")
     return lines
@@ -189,20 +170,15 @@ def _cells(one: Inspected, now_unix_seconds: float) -> tuple[str, ...]:
         str(manifest.step),
         f"{manifest.epoch}/{manifest.batch}",
         age_text(now_unix_seconds - manifest.created_unix_seconds),
-        "+" * bool(manifest.bases) + size_text(manifest.num_bytes),
+        "+" * bool(manifest.bases) + plain_text.size(manifest.num_bytes),
         one.state,
         ", ".join(f"{name}={value:.4g}" for name, value in manifest.metrics.items()),
     )
 
 
-def _aligned(cells: Sequence[str], widths: Sequence[int]) -> str:
-    right = [cell.rjust(width) for cell, width in zip(cells[:4], widths[:4], strict=True)]
-    return "  ".join([*right, cells[4].ljust(widths[4]), cells[5]]).rstrip()
-
-
 def _summary(found: Sequence[Inspected]) -> list[str]:
     whole = [one for one in found if one.problem is None]
-    total = size_text(sum(one.record.num_bytes for one in found))
+    total = plain_text.size(sum(one.record.num_bytes for one in found))
     count = f"{len(found)} checkpoint{'s' if len(found) != 1 else ''}, {total}."
     newest = (
         f"Step {whole[-1].record.step} is the newest without a problem." if whole else "None can be used."
@@ -230,12 +206,12 @@ def _pieces(manifest: Manifest) -> list[str]:
 
 def _tensors(tensors: Sequence[TensorRecord]) -> list[str]:
     width = max((len(tensor.name) for tensor in tensors), default=0)
-    total = size_text(sum(tensor.num_bytes or 0 for tensor in tensors))
+    total = plain_text.size(sum(tensor.num_bytes or 0 for tensor in tensors))
     return [
         f"{len(tensors)} tensors, {total}:",
         *(
             f"  {tensor.name:<{width}}  {tensor.dtype} {list(tensor.shape)}"
-            f"{'' if tensor.num_bytes is None else '  ' + size_text(tensor.num_bytes)}"
+            f"{'' if tensor.num_bytes is None else '  ' + plain_text.size(tensor.num_bytes)}"
             for tensor in tensors
         ),
     ]

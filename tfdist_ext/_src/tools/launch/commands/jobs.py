@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from tfdist_ext._src.base import plain_text
 from tfdist_ext._src.cluster import environment
 from tfdist_ext._src.tools.launch.environments.recipe import Recipe
 from tfdist_ext._src.tools.launch.project import state
@@ -100,8 +101,7 @@ def table(jobs: Iterable[Message]) -> str:
         rows.append(
             [record["id"], status_of(job), *(one if one.isprintable() else repr(one) for one in cells)]
         )
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "".join("  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows)
+    return "".join(f"{line}\n" for line in plain_text.table(rows))
 
 
 def _has_started(job: Message) -> bool:

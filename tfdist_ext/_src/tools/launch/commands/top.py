@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import sys
 import time
 from collections.abc import Sequence
@@ -23,12 +22,7 @@ def main(argv: Sequence[str]) -> int:
     """
     parser = _parser()
     arguments = parser.parse_args(list(argv))
-    if importlib.util.find_spec("rich") is None:
-        sys.stderr.write(
-            "tfdist-ext top needs the package rich. In the checkout, run: pip install '.[report]'\n"
-        )
-        return 1
-    # Imported here: whoever has no rich gets the sentence above.
+    # Imported here, so that `--help` does not wait for them.
     from rich.console import Console
     from rich.live import Live
 

@@ -13,7 +13,7 @@ import dataclasses
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from tfdist_ext._src.base import input_limits, json_input
+from tfdist_ext._src.base import input_limits
 from tfdist_ext._src.cluster import environment
 from tfdist_ext._src.cluster.lifecycle.completion import COMPLETION_FILE
 
@@ -164,7 +164,7 @@ def _check_size(text: str) -> None:
             size, levels = anchors.get(event.anchor, (_VALUE_BYTES, 0))
         total, level = total + size, len(unfinished) + levels
         if level > input_limits.MAX_DEPTH:
-            raise ValueError(json_input.TOO_DEEP)
+            raise ValueError(f"is nested deeper than the limit of {input_limits.MAX_DEPTH} levels")
         if total > input_limits.MAX_BYTES:
             raise ValueError(f"expands to more than the limit of {input_limits.MAX_BYTES // 2**20} MiB")
         if unfinished and level > unfinished[-1][2]:

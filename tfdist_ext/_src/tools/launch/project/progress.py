@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 
-from tfdist_ext._src.base import html_page
+from tfdist_ext._src.base import plain_text
 from tfdist_ext._src.tools.launch.supervision.output import say
 
 _FIRST_SECONDS, _LONGEST_SECONDS = 2.0, 30.0
@@ -18,7 +18,7 @@ def amount(num_files: int, num_bytes: int) -> str:
         >>> amount(2, 1536)
         '2 files (1.50 KiB)'
     """
-    return f"{num_files:,} file{'s' * (num_files != 1)} ({html_page.size(num_bytes)})"
+    return f"{num_files:,} file{'s' * (num_files != 1)} ({plain_text.size(num_bytes)})"
 
 
 class Progress:
@@ -49,5 +49,5 @@ class Progress:
             if (now := time.monotonic()) >= self._due_at:
                 seconds = now - self._started_at
                 self._due_at = now + min(seconds, _LONGEST_SECONDS)
-                done, total, rate = map(html_page.size, (self._done, self._total, self._done / seconds))
+                done, total, rate = map(plain_text.size, (self._done, self._total, self._done / seconds))
                 say(f"{self._activity}: {done} of {total}, at {rate}/s")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterator
 
+from tfdist_ext._src.base import plain_text
 from tfdist_ext._src.base.json_input import shortened
 from tfdist_ext._src.tools.launch.tuning.search import Row, Search, is_faster
 from tfdist_ext._src.tools.launch.tuning.settings import Settings
@@ -38,13 +39,7 @@ def render(search: Search) -> str:
     """Returns the table and the notes of a search whose baseline was measured."""
     rows = [row for row in search.rows if row.runs or row.failure]
     cells = [_HEADER, *(_cells(row, search) for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    lines = [
-        "  ".join(
-            f"{cell:{side}{width}}" for cell, side, width in zip(line, "<<>>>><", widths, strict=True)
-        ).rstrip()
-        for line in cells
-    ]
+    lines = plain_text.table(cells, "<<>>>><")
     notes = [textwrap.fill(note, _WIDTH, subsequent_indent="  ") for note in _notes(search, rows)]
     return "\n".join([*lines, "", *notes, ""])
 
