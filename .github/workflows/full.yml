@@ -130,7 +130,7 @@ jobs:
         run: pytest -n 2 --dist loadfile
       - name: Run the Parquet tests of all tiers
         if: ${{ !cancelled() }}
-        run: pytest --tier all tests/data/test_parquet*.py tests/data/parquet_reader/test_parquet_jobs.py
+        run: pytest --tier all tests/data/parquet_reader
 
   links:
     name: external links of the documentation

@@ -85,7 +85,7 @@ def test_the_error_names_the_layer_and_the_missing_bytes_before_anything_is_allo
         )
 
     with pytest.raises(
-        InfeasiblePlacementError, match=r"lacks [\d,]+ bytes .* layer '\w+/wide', with 262144.03 GiB"
+        InfeasiblePlacementError, match=r"lacks [\d,]+ bytes .* layer '\w+/wide', with 256.0 TiB"
     ):
         place_model(huge, BATCH, DEVICES, 1e12)
     with pytest.raises(InfeasiblePlacementError) as failure:

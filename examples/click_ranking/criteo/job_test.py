@@ -24,7 +24,7 @@ rows = [line.rstrip("\\n").split("\\t") for line in open("test.tsv")]
 model = tf.saved_model.load("export")
 counts, categories = [[float(v or 0) for v in row[1:14]] for row in rows], [row[14:] for row in rows]
 np.save("served.npy", [model.serve(tf.constant(counts), tf.constant(categories))[:, 0], [float(r[0]) for r in rows]])
-assert "tfdist_ext.layers" not in sys.modules
+assert "tfdist_ext._src.layers" not in sys.modules
 """
 
 

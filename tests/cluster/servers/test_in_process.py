@@ -25,7 +25,7 @@ def test_there_is_a_thread_for_each_server(name):
 
 @pytest.mark.parametrize("sizes", [[1], [4, 64], [100, 2]])
 def test_by_default_a_thread_is_free_while_every_worker_computes_and_sends(sizes, monkeypatch):
-    module = importlib.import_module("tfdist_ext.cluster.in_process")
+    module = importlib.import_module("tfdist_ext._src.cluster.servers.in_process")
     monkeypatch.setattr(module, "num_cpus", lambda: 2)
     monkeypatch.setattr(module, "_pool", module._Pool())
     threads = []

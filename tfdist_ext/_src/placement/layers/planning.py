@@ -8,7 +8,7 @@ import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 
-from tfdist_ext._src.base.html_page import size
+from tfdist_ext._src.base.plain_text import size
 from tfdist_ext._src.placement.apply.plans import InfeasiblePlacementError, Plan, plan_of_schedule
 from tfdist_ext._src.placement.graph.operations import OperationGraph
 from tfdist_ext._src.placement.layers.coarsening import Unit

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import keras
 
 from tfdist_ext._src.base import compat
-from tfdist_ext._src.base.html_page import size
+from tfdist_ext._src.base.plain_text import size
 from tfdist_ext._src.placement.apply.plans import Plan
 from tfdist_ext._src.placement.layers.coarsening import Unit
 from tfdist_ext._src.placement.layers.planning import schedule_of
