@@ -13,7 +13,7 @@ import copy
 from collections.abc import Callable, Sequence
 
 from benchmarks.hosts import network, simulation, start, stragglers, sums, training
-from tfdist_ext._src.tools.testing import ssh_lab
+from tests.support import ssh_lab
 from tfdist_ext.testing import lab
 
 # What runs each part, and its default shapes.

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from tfdist_ext._src.tools.testing import ssh_lab
+from tests.support import ssh_lab
 
 _TIMEOUT_SECONDS = 300.0
 _NUM_FILES = 500

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 
-from tfdist_ext._src.tools.testing import ssh_lab
+from tests.support import ssh_lab
 
 SCRIPT = """\
 import json, os, time

@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.hosts import __main__ as hosts
 from benchmarks.hosts import network
-from tfdist_ext._src.tools.testing import ssh_lab
+from tests.support import ssh_lab
 
 pytestmark = [
     pytest.mark.processes,

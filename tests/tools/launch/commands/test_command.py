@@ -24,7 +24,7 @@ def test_help_imports_no_heavy_dependency():
 @pytest.mark.parametrize("name", ["train", "run", "doctor", "inspect"])
 def test_the_launcher_leaves_tensorflow_alone(name):
     code = (
-        f"import sys\nfrom tfdist_ext.launch import command\n"
+        f"import sys\nfrom tfdist_ext._src.tools.launch.commands import command\n"
         f"try:\n    command.main([{name!r}, '--help'])\nexcept SystemExit:\n    pass\n"
         "sys.exit(sum(name in sys.modules for name in ('tensorflow', 'keras', 'numpy', 'zmq')))"
     )
@@ -55,3 +55,10 @@ def test_the_rest_of_the_line_goes_to_the_subcommand(monkeypatch):
     monkeypatch.setitem(sys.modules, "tfdist_ext._src.tools.launch.demo.demo", demo)
     assert command.main(["demo", "--out", "x"]) == 4
     assert seen == [["--out", "x"]]
+
+
+def test_every_subcommand_has_its_module(capsys):
+    for name, _, _ in command._SUBCOMMANDS:
+        with pytest.raises(SystemExit, match="0"):
+            command.main([name, "--help"])
+        assert f"usage: tfdist-ext {name}" in capsys.readouterr().out

@@ -196,7 +196,7 @@ def test_listing_imports_no_tensorflow_and_verifying_needs_it(tmp_path):
     with preloaded.everywhere():
         assert _python(write, path).returncode == 0
     inspect_twice = (
-        "import sys\nfrom tfdist_ext.launch import command\n"
+        "import sys\nfrom tfdist_ext._src.tools.launch.commands import command\n"
         "code = command.main(['inspect', sys.argv[1]])\n"
         "heavy = [name for name in ('tensorflow', 'keras', 'numpy', 'zmq') if name in sys.modules]\n"
         "print('listed', code, heavy)\n"

@@ -4,8 +4,8 @@ import pathlib
 
 import pytest
 
+from tests.support import ssh_lab
 from tests.tools.launch.outcomes import table, test_launcher
-from tfdist_ext._src.tools.testing import ssh_lab
 
 pytestmark = [
     pytest.mark.processes,

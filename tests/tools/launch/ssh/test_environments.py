@@ -11,13 +11,13 @@ import sys
 
 import pytest
 
+from tests.support import ssh_lab
 from tests.tools.launch.ssh import jobs, test_sshd, wheels
 from tests.tools.launch.ssh.test_jobs import desk  # noqa: F401
 from tests.tools.launch.ssh.test_sshd import one_process  # noqa: F401
 from tfdist_ext._src.tools.launch.environments import bootstrap, install
 from tfdist_ext._src.tools.launch.environments.recipe import Recipe
 from tfdist_ext._src.tools.launch.project.snapshot import Snapshot
-from tfdist_ext._src.tools.testing import ssh_lab
 
 pytestmark = [pytest.mark.processes, pytest.mark.lab, pytest.mark.ssh]
 PYTHON = "/usr/bin/python{}.{}".format(*sys.version_info)

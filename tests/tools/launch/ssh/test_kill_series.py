@@ -9,8 +9,8 @@ import sys
 import numpy as np
 import pytest
 
+from tests.support import ssh_lab
 from tests.tools.launch.ssh import jobs
-from tfdist_ext._src.tools.testing import ssh_lab
 
 pytestmark = [
     pytest.mark.processes,

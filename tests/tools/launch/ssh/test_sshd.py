@@ -15,10 +15,9 @@ import numpy as np
 import pytest
 
 from tests.docs import pages
-from tests.support import preloaded
+from tests.support import preloaded, ssh_lab
 from tests.tools.launch.commands.test_run import is_running, signals_of_a_terminal  # noqa: F401
 from tests.tools.launch.ssh import jobs
-from tfdist_ext._src.tools.testing import ssh_lab
 
 pytestmark = [
     pytest.mark.processes,

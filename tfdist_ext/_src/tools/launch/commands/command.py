@@ -14,63 +14,20 @@ from collections.abc import Sequence
 
 from tfdist_ext._src.base import errors, operating_system, package
 
-# Name, module, one line of help.
+_LAUNCH = "tfdist_ext._src.tools.launch"
+# Name, the folder that has the module of that name, one line of help.
 _SUBCOMMANDS = (
-    (
-        "demo",
-        "tfdist_ext._src.tools.launch.demo.demo",
-        "train on one device, then on two workers, and compare the results",
-    ),
-    (
-        "train",
-        "tfdist_ext._src.tools.launch.commands.train",
-        "distribute a plain Keras script: tfdist-ext train train.py",
-    ),
-    (
-        "run",
-        "tfdist_ext._src.tools.launch.commands.run",
-        "start a script that creates a strategy: tfdist-ext run -- python train.py",
-    ),
-    (
-        "jobs",
-        "tfdist_ext._src.tools.launch.commands.jobs",
-        "list, follow, stop, fetch and remove the jobs on other hosts",
-    ),
-    (
-        "tune",
-        "tfdist_ext._src.tools.launch.commands.tune",
-        "find the fastest CPU or GPU settings for `train`, `run` and `manifest`",
-    ),
-    (
-        "manifest",
-        "tfdist_ext._src.tools.launch.commands.manifest",
-        "generate a Kubernetes or Slurm job that runs a script on multiple hosts",
-    ),
-    (
-        "report",
-        "tfdist_ext._src.tools.launch.commands.report",
-        "report a run's time breakdown, stragglers and cost",
-    ),
-    (
-        "top",
-        "tfdist_ext._src.tools.launch.commands.top",
-        "monitor the throughput and status of a running job",
-    ),
-    (
-        "doctor",
-        "tfdist_ext._src.tools.launch.checks.doctor",
-        "check the installation and TF_CONFIG, and suggest fixes",
-    ),
-    (
-        "selftest",
-        "tfdist_ext._src.tools.launch.checks.selftest",
-        "check a cluster's devices, bandwidth, results and checkpoints",
-    ),
-    (
-        "inspect",
-        "tfdist_ext._src.tools.launch.commands.inspect",
-        "list the checkpoints in a directory; --verify reads them",
-    ),
+    ("demo", "demo", "train on one device, then on two workers, and compare the results"),
+    ("train", "commands", "distribute a plain Keras script: tfdist-ext train train.py"),
+    ("run", "commands", "start a script that creates a strategy: tfdist-ext run -- python train.py"),
+    ("jobs", "commands", "list, follow, stop, fetch and remove the jobs on other hosts"),
+    ("tune", "commands", "find the fastest CPU or GPU settings for `train`, `run` and `manifest`"),
+    ("manifest", "commands", "generate a Kubernetes or Slurm job that runs a script on multiple hosts"),
+    ("report", "commands", "report a run's time breakdown, stragglers and cost"),
+    ("top", "commands", "monitor the throughput and status of a running job"),
+    ("doctor", "checks", "check the installation and TF_CONFIG, and suggest fixes"),
+    ("selftest", "checks", "check a cluster's devices, bandwidth, results and checkpoints"),
+    ("inspect", "commands", "list the checkpoints in a directory; --verify reads them"),
 )
 
 
@@ -91,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name in ("--version", "version"):
         sys.stdout.write(f"tfdist-ext {package.VERSION}\n")
         return 0
-    modules = {known: module for known, module, _ in _SUBCOMMANDS}
+    modules = {known: f"{_LAUNCH}.{folder}.{known}" for known, folder, _ in _SUBCOMMANDS}
     if name not in modules:
         close = difflib.get_close_matches(name, modules, n=1)
         hint = f" Did you mean {close[0]!r}?" if close else ""

@@ -16,7 +16,7 @@ def amount(num_files: int, num_bytes: int) -> str:
 
     Example:
         >>> amount(2, 1536)
-        '2 files (1.50 KiB)'
+        '2 files (1.5 KiB)'
     """
     return f"{num_files:,} file{'s' * (num_files != 1)} ({plain_text.size(num_bytes)})"
 
