@@ -58,6 +58,7 @@ py_library(
     data = glob(["tfdist_ext/_src/data/digits.*"], exclude = ["**/*.py"]),
     deps = [
         ":base",
+        ":cluster",
         ":step",
     ],
 )

@@ -2,7 +2,7 @@
 
 import ast
 import functools
-import importlib.util
+import inspect
 import pathlib
 import pkgutil
 import re
@@ -256,38 +256,25 @@ def test_only_the_executor_of_a_resume_assigns_the_training_state(violations):
     }
 
 
-def test_the_modules_that_strings_name_exist(violations):
+def test_the_names_in_strings_exist(violations):
     """A hook on a module that does not exist, or that only imports its names, would never run."""
-    # Names for messages, and `__module__` of the errors.
-    shown = re.compile(r"`[^`]*`|tfdist_ext\.(?:errors$|[A-Za-z]+Strategy\b)")
-
-    def names_in(tree):
-        for text, line in texts(tree):
-            yield from ((name, line) for name in re.findall(r"\btfdist_ext(?:\.\w+)+", shown.sub("", text)))
-
-    def is_implementation(name):
-        try:
-            return name.startswith(("tfdist_ext._src.", "tfdist_ext.__main__")) and importlib.util.find_spec(
-                name
-            )
-        except ModuleNotFoundError:
-            return False
 
     def rule(tree):
-        return [found for found in names_in(tree) if not is_implementation(found[0])]
-
-    for name in ("tfdist_ext.checkpoint", "tfdist_ext._src.compat", "tfdist_ext._src.launch.train"):
-        assert rule(ast.parse(f"call({name!r})"))
-    assert len(violations(names_in)) > 30 and violations(rule) == []
-
-
-def test_the_names_in_messages_exist(violations):
-    def names_in(tree):
         for text, line in texts(tree):
-            yield from ((name, line) for name in re.findall(r"`(tfdist_ext(?:\.\w+)+)", text))
+            is_message = not re.fullmatch(r"(\s*\w+(\.\w+)+)+", text)
+            for name in re.findall(r"\btfdist_ext(?:\.\w+)+", text):
+                try:
+                    value = pkgutil.resolve_name(name)
+                except (AttributeError, ImportError):
+                    yield name, line
+                    continue
+                if inspect.ismodule(value) and not is_message and "._src." not in name:
+                    yield name, line
 
-    names = {line.rpartition(" ")[2] for line in violations(names_in)}
-    assert names and all(pkgutil.resolve_name(name) and "._src" not in name for name in names)
+    for text in ("tfdist_ext.checkpoint", "tfdist_ext._src.launch.train", "Use `tfdist_ext.data.missing`."):
+        assert list(rule(ast.parse(f"call({text!r})")))
+    # It gives the errors their public module.
+    assert violations(rule, exempt="base/errors.py") == []
 
 
 def test_no_module_finds_the_root_by_its_own_depth(violations):

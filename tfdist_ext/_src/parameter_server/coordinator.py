@@ -40,6 +40,9 @@ _dataset_call = _DatasetCall()
 def current_worker_index() -> int:
     """Returns the index of the worker whose dataset is being created.
 
+    Returns:
+        The index among the workers, from 0.
+
     Raises:
         RuntimeError: It is called outside a function given to `create_per_worker_dataset`.
     """
@@ -66,6 +69,9 @@ class RemoteValue:
     """What a scheduled step returned, once it is applied.
 
     Its value is on the parameter servers until `fetch` brings it to the chief.
+
+    Args:
+        coordinator: The coordinator that has scheduled the step.
     """
 
     def __init__(self, coordinator: ClusterCoordinator):

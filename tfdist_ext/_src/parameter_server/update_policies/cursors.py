@@ -1,7 +1,7 @@
 """Plans how a worker's input pipelines reach the batches that it is given.
 
 A pipeline moves forward only. It reads raw batches, and preprocesses those that a command selects; see
-`data.workers.selection`. A worker keeps a few pipelines, so that a requeued batch does not make it start over.
+`../data/selection.py`. A worker keeps a few pipelines, so that a requeued batch does not make it start over.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ def require(condition: Any, sentence: str) -> None:
 
 
 class LedgerChaos:
-    """One ledger, its workers and the true dataset. Deterministic: the same seed does the same.
+    """Simulates the workers of an update policy, with delays and failures that depend only on a seed.
 
     Args:
         policy: The policy.
