@@ -30,6 +30,9 @@ def why_not(commands: Sequence[str] = _COMMANDS) -> str | None:
 
     Args:
         commands: The programs to require. Only `Host.cut`, `block`, `heal` and `shrink_packets` need `nft`.
+
+    Returns:
+        The reason, or None if a lab can be created.
     """
     if environment.variable("TFDIST_EXT_LAB") != "1":
         return "Set TFDIST_EXT_LAB=1 to enable network namespace hosts, and only on a machine of your own."
