@@ -16,10 +16,11 @@ import tensorflow as tf
 
 # tfdist_ext:
 import tfdist_ext
-from tfdist_ext._src.data.digits import NUM_IMAGES, load_digits
 from tfdist_ext.checkpoint import EverySteps, LatestN, TrainingCheckpointManager, TrainingState
+from tfdist_ext.data import load_digits
 
 BATCH_SIZE = 32  # Of all workers together.
+NUM_IMAGES = {"train": 1_437, "test": 360}
 NUM_ROWS = NUM_IMAGES["train"]
 STEPS_PER_EPOCH = -(-NUM_ROWS // BATCH_SIZE)  # 45: the last batch has 29 rows.
 EPOCHS = 3

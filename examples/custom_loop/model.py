@@ -6,9 +6,10 @@ Both training loops use it. Its loss has a part of each head, and is no loss tha
 import keras
 import tensorflow as tf
 
-from tfdist_ext._src.data.digits import NUM_IMAGES, load_digits
+from tfdist_ext.data import load_digits
 
 BATCH_SIZE = 32
+NUM_IMAGES = {"train": 1_437, "test": 360}
 STEPS_PER_EPOCH = -(-NUM_IMAGES["train"] // BATCH_SIZE)  # 45: the last batch has 29 rows.
 IMAGE_WEIGHT = 5.0
 

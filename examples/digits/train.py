@@ -7,7 +7,7 @@ import keras
 
 # tfdist_ext:
 import tfdist_ext
-from tfdist_ext._src.data.digits import load_digits
+from tfdist_ext.data import load_digits
 
 BATCH_SIZE = 32  # Of all workers together.
 

@@ -42,7 +42,7 @@ def run(root, files, *arguments):
     for name, text in files.items():
         (root / name).write_text(text)
     shutil.copy(ROOT / "pyproject.toml", root)
-    plugins = ["-pxdist.plugin", "-ptimeout", "-ptests.durations", "-ptests.timeouts"]
+    plugins = ["-pxdist.plugin", "-ptimeout", "-ptests.support.durations", "-ptests.support.timeouts"]
     return subprocess.run(
         [sys.executable, "-m", "pytest", *plugins, "-v", "-n1", "--dist=loadfile", *arguments],
         cwd=root,

@@ -168,7 +168,7 @@ def test_a_folder_that_somebody_else_could_write_is_refused(tmp_path, monkeypatc
 
 def test_reading_the_digits_imports_neither_tensorflow_nor_tensorflow_datasets():
     program = (
-        "import sys\nfrom tfdist_ext.data import digits\n"
+        "import sys\nfrom tfdist_ext._src.data import digits\n"
         "print(sorted({'tensorflow', 'tensorflow_datasets'} & set(sys.modules)))"
     )
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True)

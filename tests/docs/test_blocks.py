@@ -189,6 +189,7 @@ def test_links_between_pages_lead_somewhere():
 def test_the_paths_in_the_architecture_page_exist():
     paths = re.findall(r"`([\w/]+(?:/|\.py))`", (ROOT / "docs/design/architecture.md").read_text())
     assert len(paths) > 30
-    assert [
-        path for path in paths if not (ROOT / "tfdist_ext" / path.removeprefix("tfdist_ext/")).exists()
-    ] == []
+    # A row of the table of layers names their folders without the layer.
+    source = ROOT / "tfdist_ext/_src"
+    folders = [ROOT, source, *source.iterdir()]
+    assert [path for path in paths if not any((folder / path).exists() for folder in folders)] == []

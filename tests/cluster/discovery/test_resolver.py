@@ -74,7 +74,8 @@ def test_environment_variables():
 def test_importing_the_package_and_the_cluster_leaves_tensorflow_alone():
     code = (
         "import sys, tfdist_ext, tfdist_ext.cluster as c; c.resolve(environ={});"
-        "c.describe_this_task(c.ClusterSpecification());"
+        "from tfdist_ext._src.cluster.checks.preflight import describe_this_task;"
+        "describe_this_task(c.ClusterSpecification());"
         "sys.exit(sum(name in sys.modules for name in ('tensorflow', 'keras', 'numpy')))"
     )
     assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0

@@ -92,7 +92,7 @@ def test_a_damaged_checkpoint_is_told_and_fails_the_command(path, capsys):
     assert lines[3:7] == [
         "1500          3/0  2 h  11.7 KiB  PROBLEM",
         "  PROBLEM: state is damaged: its checksum does not match the saved one.",
-        "2000            ?    ?      ?  PROBLEM",
+        "2000            ?    ?         ?  PROBLEM",
         f"  PROBLEM: {manifest} is damaged: it is not JSON: Expecting property name enclosed in double quotes: "
         "line 1 column 2 (char 1); near '{'. Try an older checkpoint.",
     ]
