@@ -3,7 +3,7 @@
 load("@rules_python//python:defs.bzl", "py_test")
 
 def unit_test(name):
-    """Declares a target for the `quick` and `ci` tests of a layer that start no other processes.
+    """Declares a target for the `quick` and `ci` tests of a layer that lack the mark `processes`.
 
     Args:
         name: The layer's name followed by `_test`.
