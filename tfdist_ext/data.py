@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from tfdist_ext._src.data.example_shards import shard_examples
     from tfdist_ext._src.data.parquet_reader.dataset import parquet
     from tfdist_ext._src.data.replicas.inspection import SharedRows, find_shared_rows, rows_of_step
-    from tfdist_ext._src.step.inputs.sharding import rows_per_replica
+    from tfdist_ext._src.step.inputs.shares import rows_per_replica
 
 __all__ = [
     "SharedRows",

@@ -14,6 +14,7 @@ from tfdist_ext._src.data.preprocessing import costs, deferral, skipping
 from tfdist_ext._src.data.replicas import early_split
 from tfdist_ext._src.parameter_server.data.shard_reader import ShardReader
 from tfdist_ext._src.parameter_server.data.worker_dataset import WorkerDataset
+from tfdist_ext._src.step.inputs.shares import Shares
 
 pytestmark = pytest.mark.ci
 Dataset = tf.data.Dataset
@@ -84,7 +85,9 @@ def passes(dataset, count=2):
 
 def local(dataset, replica_ids, num_replicas):
     plan = early_split.plan(dataset, GROUP)
-    return early_split.local_pipeline(plan, plan.source, replica_ids, num_replicas)
+    return early_split.local_pipeline(
+        plan, plan.source, replica_ids, Shares.even(num_replicas // len(replica_ids), len(replica_ids))
+    )
 
 
 def counted(calls):

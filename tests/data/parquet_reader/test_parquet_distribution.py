@@ -15,6 +15,7 @@ from tfdist_ext._src.data.preprocessing import deferral, skipping
 from tfdist_ext._src.data.replicas import early_split
 from tfdist_ext._src.parameter_server.data.shard_reader import ShardReader
 from tfdist_ext._src.parameter_server.data.worker_dataset import WorkerDataset
+from tfdist_ext._src.step.inputs.shares import Shares
 from tfdist_ext.data import parquet, shard_examples
 
 pytestmark = pytest.mark.ci
@@ -63,7 +64,8 @@ def test_a_synchronous_worker_reads_its_part_of_each_batch(drop_remainder, path,
     positions.clear()
     early = early_split.plan(pipeline(), None)
     found = [
-        list(map(examples, parts)) for parts, _ in early_split.local_pipeline(early, early.source, [1, 3], 4)
+        list(map(examples, parts))
+        for parts, _ in early_split.local_pipeline(early, early.source, [1, 3], Shares.even(2, 2))
     ]
     assert found[:4] == [[batch[2:4], batch[6:8]] for batch in expected[:4]]
     own = [position for position in range(32) if position % 4 > 1]

@@ -78,11 +78,13 @@ class HostCollectives:
         on_devices: TensorFlow's collectives over the same workers, if a sharded model uses them.
         quiet_errors: Errors that leave a graph as `OutOfRangeError`, for which TensorFlow logs no traceback.
         transfer_dtype: The name of the dtype to which gradients are rounded for transfer, if any.
+        waited_until: When the latest collective ended, in Unix seconds.
     """
 
     on_devices: DeviceCollectives | None = None
     quiet_errors: tuple[type[Exception], ...] = ()
     transfer_dtype: str | None = None
+    waited_until = 0.0
 
     def __init__(self, group, bytes_per_pack: int | None, note_failure):
         self.num_workers = group.size
@@ -119,6 +121,11 @@ class HostCollectives:
             When a graph stood still in a collective; and when a sum that it did not wait for yet was on its way.
         """
         return _taken(self._waits), _taken(self._transfers)
+
+    def seconds_waited_since(self, began: float) -> float:
+        """Returns for how long graphs have stood still in collectives that began after a time."""
+        recent = itertools.takewhile(lambda wait: wait[0] >= began, reversed(self._waits.copy()))
+        return sum(end - begin for begin, end in recent)
 
     def forget_pending(self) -> None:
         """Releases the operations that a failed step had started."""
@@ -379,7 +386,8 @@ class HostCollectives:
             began = time.time()
             try:
                 results = function(*arrays)
-                self._waits.append((began, time.time()))
+                self.waited_until = time.time()
+                self._waits.append((began, self.waited_until))
                 return results
             except Exception as error:
                 self._note_failure(error)

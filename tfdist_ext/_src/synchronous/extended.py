@@ -7,6 +7,8 @@ the local replicas, how variables are created and updated, and how a dataset bec
 from __future__ import annotations
 
 import contextlib
+import functools
+import weakref
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +22,7 @@ from tfdist_ext._src.collectives import local as local_sums
 from tfdist_ext._src.collectives.future import StreamAbandoned
 from tfdist_ext._src.data.replicas import datasets_of_functions, distributed_dataset, leaders_batches
 from tfdist_ext._src.step import replica_state
+from tfdist_ext._src.step.inputs.shares import Shares
 from tfdist_ext._src.step.keras import custom_tapes
 from tfdist_ext._src.step.plan import Communicates
 from tfdist_ext._src.synchronous import custom_loops, local_devices
@@ -28,6 +31,7 @@ from tfdist_ext._src.synchronous.gradients.compressed_sums import CompressedSums
 from tfdist_ext._src.synchronous.gradients.routes import Exact, Occurrences, OccurrencesByRows, Route
 from tfdist_ext._src.synchronous.gradients.squares import Squares
 from tfdist_ext._src.synchronous.metric_variable import MetricVariable
+from tfdist_ext._src.synchronous.pacing.pacing import Pacing
 from tfdist_ext._src.synchronous.steps.step_times import LinkTimes
 from tfdist_ext._src.synchronous.tables.lookups import BatchedLookups, sharing_exchanges
 from tfdist_ext._src.synchronous.worker_groups import WorkerGroups
@@ -163,6 +167,11 @@ class SynchronousExtended(_Extended):
         return group.task_names[group.rank] if group else "worker:0"
 
     @property
+    def is_leader(self) -> bool:
+        """The strategy's `is_leader`."""
+        return self._container_strategy().is_leader
+
+    @property
     def timed_group(self) -> Any:
         """The `ProcessGroup` whose connections are timed, or None."""
         return self.process_group
@@ -246,9 +255,14 @@ class SynchronousExtended(_Extended):
         """How the values of a step are summed, in the order of the collectives. The last route takes everything."""
         return [Exact(self.sum_over_replicas)]
 
-    def replicas_for_single_batch(self) -> tf.Tensor | None:
-        """Returns a mask of the replicas that divide a batch which each worker was given whole; None for all."""
-        return None
+    @functools.cached_property
+    def pacing(self) -> Pacing:
+        """The shares of Keras' loops."""
+        return Pacing(self)
+
+    def shares_of_single_batch(self) -> Shares:
+        """Returns the division of a batch which each worker was given whole."""
+        return self.pacing.base
 
     def replica_for_whole_batch(self, rows: tf.Tensor) -> tf.Tensor | int:
         """Returns the replica that computes a batch which cannot be divided, given the rows of each."""
@@ -367,7 +381,14 @@ class SynchronousExtended(_Extended):
         if self.follows_leaders_input and not self.may_have_sharded_input():
             distributed = leaders_batches.follow(dataset, distributed, self._container_strategy())
         distributed.source_datasets = [dataset]
-        distributed.distribute_alike = lambda other: self._experimental_distribute_dataset(other, options)
+        original = weakref.proxy(distributed)
+
+        def distribute_alike(other):
+            alike = self._experimental_distribute_dataset(other, options)
+            alike.follow(original.live_shares)
+            return alike
+
+        distributed.distribute_alike = distribute_alike
         distributed.fetch_to_device = options is not None and options.experimental_fetch_to_device
         return distributed
 

@@ -60,6 +60,13 @@ from tfdist_ext._src.synchronous.steps.step_clock import StepClock, StepTimes
 from tfdist_ext._src.synchronous.tables import plain_tables
 from tfdist_ext._src.synchronous.tensor_parallel import variable as tensor_parallel
 
+# By the name of a loop, without "_on_batch".
+_METHODS = {
+    **dict.fromkeys(("fit", "train"), TrainStep.method),
+    **dict.fromkeys(("evaluate", "test"), TestStep.method),
+    "predict": PredictStep.method,
+}
+
 
 @functools.cache
 def install() -> None:
@@ -95,6 +102,11 @@ class SynchronousHooks:
     @property
     def _is_pipelined(self) -> bool:
         return self.strategy.extended.groups.layout.pipeline > 1
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether the innermost loop runs without the other workers."""
+        return False
 
     @property
     def process_group(self):
@@ -263,6 +275,7 @@ class _OnReplicas(ReadingParticipant):
     def __init__(self, loop: Loop):
         self._loop = loop
         self._strategy: Any = loop.strategy
+        self._pace = self._strategy.extended.pacing.of(_METHODS[loop.kind.removesuffix("_on_batch")])
 
     def new_reader(self) -> ReplicaReader:
         # `fit` sets up its callbacks after its training data, and before its validation data.
@@ -273,13 +286,20 @@ class _OnReplicas(ReadingParticipant):
 
     def merge(self, epochs: Epochs, executions: Iterator[Execution]) -> Iterator[Execution]:
         if self._loop.kind in ("evaluate", "predict") and inference.is_supported(self._strategy):
-            return inference.merged(self._loop, epochs, executions)
-        return executions
+            executions = inference.merged(self._loop, epochs, executions)
+        if epochs.shares is None or self._strategy.keras_hooks.is_alone:
+            return executions
+        return self._pace.following(epochs.shares, executions)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         order = sharding_policy.keeping_order(self._loop.kind == "predict")
-        with self._strategy.translating_failures(), _whole_metrics(self._loop.model), order:
+        with (
+            self._strategy.translating_failures(),
+            _whole_metrics(self._loop.model),
+            order,
+            self._pace.in_loop(),
+        ):
             yield
         if self._loop.kind == "predict" and self._strategy.elastic_job is None:
             same_input.check_end(self._strategy.extended.groups)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
+from collections.abc import Sequence
 from typing import Literal
 
 import tensorflow as tf
@@ -20,6 +21,7 @@ from tfdist_ext._src.cluster.lifecycle import elastic_launch, mpi_session
 from tfdist_ext._src.cluster.specification import ClusterSpecification
 from tfdist_ext._src.collectives.compression import TopK
 from tfdist_ext._src.collectives.elastic.options import Elastic
+from tfdist_ext._src.collectives.transport.addresses import Address
 from tfdist_ext._src.sharding.worker_layout import Layout
 from tfdist_ext._src.synchronous import backends, process_groups, tensorflow_collectives, worker_gpus
 from tfdist_ext._src.synchronous.elastic import setup as elastic_setup
@@ -28,6 +30,8 @@ from tfdist_ext._src.synchronous.elastic.hooks import ElasticHooks
 from tfdist_ext._src.synchronous.gpu_memory import let_memory_grow
 from tfdist_ext._src.synchronous.mirrored import next_collective_key_base
 from tfdist_ext._src.synchronous.multi_worker_extended import MultiWorkerExtended
+from tfdist_ext._src.synchronous.pacing import request as share_requests
+from tfdist_ext._src.synchronous.pacing.pacing import Pacing
 from tfdist_ext._src.synchronous.strategy import SynchronousStrategy
 from tfdist_ext._src.synchronous.tables.plain_tables import TableSharding
 
@@ -66,6 +70,9 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         layout: A `tfdist_ext.Layout` that splits the model over workers. By default, each worker holds all of it.
         elastic: A `tfdist_ext.Elastic` that lets training continue while workers fail and return. By default, the
             limits of `tfdist-ext run --elastic`, if any.
+        shares: How Keras' loops divide each batch among the workers, which changes only the rounding: "auto" by their
+            measured speed, "even", or in proportion to an integer for each worker, such as `(3, 3, 1)`. The default
+            is "auto" for CPUs on several hosts, and "even" otherwise. Only even and fixed shares repeat bit for bit.
         match_single_device: Whether `BatchNormalization` uses the statistics of the global batch, text is padded to
             its longest example, and the gradients of repeated embedding IDs stay separate, as on one device. False
             communicates less, but changes the results. It also turns off the checks of the functions that
@@ -114,6 +121,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         shard_tables: bool = False,
         layout: Layout | None = None,
         elastic: Elastic | None = None,
+        shares: str | Sequence[int] | None = None,
         match_single_device: bool = True,
         cluster_secret: str | None = None,
         insecure: bool = False,
@@ -136,6 +144,7 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                 f"Argument `shard_tables` is unsupported with {layout}. Remove it; under tensor parallelism, use "
                 "`VocabularyParallelEmbedding`."
             )
+        shares = share_requests.checked(shares, cluster.world_size)
         take_own_gpus()
         let_memory_grow()
         if cluster.world_size > 1 and (cpus.num_cpus() == 1 or environment.variable(cpus.INTRA_OP) == "1"):
@@ -190,13 +199,21 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
                     protect(backend)
             if backend == backends.TENSORFLOW and not decision.allows_nccl:
                 communication_options = _without_nccl(communication_options)
-        join = functools.partial(
-            _join, backend, options, layout, shard_optimizer, shard_weights, shard_tables, match_single_device
-        )
+        compared = {
+            "layout": str(layout),
+            "shard_optimizer": bool(shard_optimizer),
+            "shard_weights": bool(shard_weights),
+            "shard_tables": bool(shard_tables),
+            "match_single_device": bool(match_single_device),
+            "shares": str(shares),
+        }
+        join = functools.partial(_join, backend, options, compared)
         self._collective_key_base = next_collective_key_base()
         extended: MultiWorkerExtended
         if elastic is not None:
-            settings = elastic_setup.Settings(elastic=elastic, **dataclasses.asdict(options))
+            settings = elastic_setup.Settings(
+                elastic=elastic, shares=str(shares), **dataclasses.asdict(options)
+            )
             self.elastic_job = job = elastic_setup.join(cluster, settings)
             self.keras_hooks = ElasticHooks(self, job)
             extended = ElasticExtended(self, cluster, communication_options, job)
@@ -220,6 +237,24 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             extended.features = [TableSharding(extended.groups.world), *extended.features]
         extended.may_resize = may_resize
         extended.match_single_device = bool(match_single_device)
+        restarts_smaller = may_resize and elastic is None and isinstance(shares, tuple)
+        division = share_requests.decide(
+            shares,
+            num_workers=cluster.world_size,
+            num_hosts=extended.process_group.hosts.count if extended.process_group else 1,
+            unsupported={
+                "`layout`": layout.workers_per_copy > 1,
+                "elastic workers that restart, because their number changes": restarts_smaller,
+            },
+            unmeasured={"TensorFlow's collectives": backend == backends.TENSORFLOW},
+            inexact={"`match_single_device=False`": not match_single_device, "`compression`": compression},
+        )
+        hosts = [
+            Address.parse(cluster.address_of(task)).host
+            for task in cluster.training_tasks
+            if division.measures
+        ]
+        extended.pacing = Pacing(extended, division, hosts)
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()
@@ -284,24 +319,13 @@ def _checked_layout(
 def _join(
     backend: str,
     options: process_groups.Options,
-    layout: Layout,
-    shard_optimizer: bool,
-    shard_weights: bool,
-    shard_tables: bool,
-    match_single_device: bool,
+    compared: dict[str, object],
     cluster: ClusterSpecification,
 ) -> process_groups.GroupMembership:
     if uses_mpi := backend == backends.MPI:
         mpi_session.check_usable()
     membership = process_groups.join(cluster, backend, options)
-    membership.require_equal(
-        layout=str(layout),
-        shard_optimizer=bool(shard_optimizer),
-        shard_weights=bool(shard_weights),
-        shard_tables=bool(shard_tables),
-        match_single_device=bool(match_single_device),
-        mpi=uses_mpi,
-    )
+    membership.require_equal(**compared, mpi=uses_mpi)
     return membership.over_mpi(options) if uses_mpi else membership
 
 

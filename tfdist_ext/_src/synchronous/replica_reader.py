@@ -15,7 +15,8 @@ from tfdist_ext._src.base import compat, events
 from tfdist_ext._src.base.contracts import position_of
 from tfdist_ext._src.data.replicas import array_batches, local_passes, sharded_py_dataset
 from tfdist_ext._src.data.replicas.array_batches import ArrayBatches
-from tfdist_ext._src.data.replicas.distributed_dataset import DistributedDataset
+from tfdist_ext._src.data.replicas.distributed_dataset import SAVES_ITERATOR, DistributedDataset
+from tfdist_ext._src.data.replicas.divisions import LiveShares
 from tfdist_ext._src.step.keras import difference_causes
 from tfdist_ext._src.step.loop import loop as loops
 from tfdist_ext._src.step.loop.epochs import Epochs, Execution, Reader
@@ -49,11 +50,12 @@ class ReplicaReader(Reader):
     def create_dataset(self, epochs: Epochs) -> Any:
         """See `Reader`."""
         adapter, loop, sliced = epochs.data_adapter, loops.current(), None
+        epochs.shares = self._strategy.extended.pacing.new_input()
         if type(adapter) is compat.KerasArrayDataAdapter:
             sliced = (compat.arrays_of(adapter), int(adapter.batch_size)) if self._slices_arrays else None
         elif not self._slices_arrays or (sliced := array_batches.sliced_by(epochs.given)) is None:
             return super().create_dataset(epochs)
-        pipeline = functools.partial(_pipeline_of_arrays, self._strategy, adapter)
+        pipeline = functools.partial(_pipeline_of_arrays, self._strategy, adapter, epochs.shares)
         if sliced is None or not ArrayBatches.accepts(sliced[0]):
             return pipeline()
         # Like Keras' dataset, validation data keeps the values that it had at first.
@@ -68,10 +70,15 @@ class ReplicaReader(Reader):
         """See `Reader`. Prefetches to devices if Keras distributed the input, unless the iterator is saved."""
         if isinstance(epochs.dataset, DistributedDataset):
             position = position_of(epochs.given)
-            if epochs.may_save_iterator:
-                epochs.dataset.fetch_to_device = False
-            elif epochs.dataset is not (epochs.given if position is None else position.plain):
-                epochs.dataset.fetch_to_device = True
+            is_own = epochs.dataset is not (epochs.given if position is None else position.plain)
+            if is_own or epochs.may_save_iterator:
+                epochs.dataset.fetch_to_device = not epochs.may_save_iterator
+            if epochs.shares is not None and (epochs.may_save_iterator or not is_own):
+                epochs.shares.keep_even(
+                    SAVES_ITERATOR if is_own else "the program has distributed the dataset"
+                )
+            if epochs.shares is not None and is_own:
+                epochs.dataset.follow(epochs.shares)
         if self._sharded is not None and epochs.steps_per_epoch and epochs.steps_per_epoch > 0:
             num_executions = math.ceil(epochs.steps_per_epoch / epochs.steps_per_execution)
             self._sharded.batches_per_epoch = num_executions * epochs.steps_per_execution
@@ -96,13 +103,16 @@ class ReplicaReader(Reader):
         generator.align()
 
 
-def _pipeline_of_arrays(strategy: tf.distribute.Strategy, adapter: Any) -> Any:
+def _pipeline_of_arrays(strategy: tf.distribute.Strategy, adapter: Any, shares: LiveShares | None) -> Any:
     # With the length, workers need not tell each other for every batch who still has data.
     dataset = adapter.get_tf_dataset()
     if adapter.num_batches:
         local_passes.declare_length(dataset, adapter.num_batches)
     options = tf.distribute.InputOptions(experimental_fetch_to_device=True)
-    return strategy.experimental_distribute_dataset(dataset, options)
+    distributed = strategy.experimental_distribute_dataset(dataset, options)
+    if shares is not None and isinstance(distributed, DistributedDataset):
+        distributed.follow(shares)
+    return distributed
 
 
 def batch_size_of(epochs: Epochs) -> int | None:

@@ -77,6 +77,11 @@ class ActiveGroup:
             raise NotImplementedError(CUSTOM_LOOP)
         return self._log.workers
 
+    @property
+    def members(self) -> ProcessGroup | None:
+        """The group of the open transaction, or None if it is a replay."""
+        return self._group
+
     def begin(self, group: ProcessGroup | None, log: Log) -> None:
         """Opens a transaction on a group of `log.workers`, or without a group replays `log`."""
         self._group, self._log, self._position, self._first = group, log, 0, None

@@ -16,7 +16,7 @@ def find_straggler(rule: EvictStragglers, records: Iterable[Record], *, has_spar
     """Returns the worker that the rule evicts, if any.
 
     Without a spare, `n - 1` synchronous workers share the examples of `n`, so a worker is evicted only if its slowdown
-    exceeds `n / (n - 1)`. The caller enforces `min_workers`.
+    at its present share exceeds `n / (n - 1)`. The caller enforces `min_workers`.
 
     Args:
         rule: The thresholds.
@@ -38,9 +38,9 @@ def find_straggler(rule: EvictStragglers, records: Iterable[Record], *, has_spar
     if not found:
         return None
     num_workers = len(run.windows)
-    if run.kind == "steps" and not has_spare and found[0].factor <= num_workers / (num_workers - 1):
-        return None
-    return found[0]
+    if run.kind != "steps" or has_spare:
+        return found[0]
+    return found[0] if found[0].factor * found[0].share > num_workers / (num_workers - 1) else None
 
 
 def _current_workers(run: Run, window_seconds: float) -> set[str]:

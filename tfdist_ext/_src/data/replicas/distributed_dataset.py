@@ -21,6 +21,7 @@ from tfdist_ext._src.data.preprocessing import costs, skipping
 from tfdist_ext._src.data.replicas import early_split, local_passes, sharding_policy
 from tfdist_ext._src.data.replicas.device_prefetch import open_iterator
 from tfdist_ext._src.data.replicas.distributed_iterator import DistributedIterator
+from tfdist_ext._src.data.replicas.divisions import LiveShares
 from tfdist_ext._src.data.replicas.exchanging_pipeline import (
     ExchangingPipeline,
     endless,
@@ -31,6 +32,7 @@ from tfdist_ext._src.data.replicas.replica_values import PerReplicaBatchSpec
 from tfdist_ext._src.data.replicas.whole_batches import WholeBatches, WholePass
 from tfdist_ext._src.step.inputs import batches
 
+SAVES_ITERATOR = "checkpoints contain the state of the iterator"
 _SHARED = (
     "Assign",
     "Cache",
@@ -72,13 +74,15 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         batches_a_pass: How many batches hold all rows once, where the dataset repeats them and that is known; else
             None.
         undivided: What new passes read instead of the local pipeline, or None. All workers must set it alike.
+        live_shares: The argument of `follow`.
     """
 
     def __init__(
         self, strategy, open_local, sharding, batch_spec, cardinality, plain=None, batches_a_pass=None
     ):
         self._strategy = strategy
-        self._open_local = open_local
+        self._open_local = self._open_evenly = open_local
+        self.live_shares: LiveShares | None = None
         self._plain = plain
         self._batch_spec = batch_spec
         self._cardinality = cardinality
@@ -136,6 +140,15 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
             has_orders or self._shares_state or self._plain is not None or not self._open_local.same_each_pass
         )
 
+    def follow(self, live: LiveShares | None) -> None:
+        """Divides the batches of new passes by `live` instead of evenly, or tells it why that is impossible."""
+        self.live_shares, self._open_local = live, self._open_evenly
+        self._local, self._pipelines = None, []
+        if live is not None and self._open_evenly.following is None:
+            live.keep_even(self._open_evenly.why_even)
+        if live is not None and live.why_even is None:
+            self._open_local = self._open_evenly.following(live)
+
     def find_whole_batches(self) -> WholeBatches | None:
         """Returns a value for `undivided`."""
         return None if self._plain is not None else self._open_local.find_whole()
@@ -158,6 +171,9 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         """See `SourcedDataset`."""
         if restores_iterator:
             self.fetch_to_device = False
+            if self.live_shares is not None:
+                self.live_shares.keep_even(SAVES_ITERATOR)
+                self.follow(self.live_shares)
         self._continue_by_file(layout)
         # An early split yields the same examples, but its iterator has another state.
         may_split = layout.get("splits_early", False) or not restores_iterator
@@ -201,13 +217,13 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
                 )
 
     def _read_like(self, other: DistributedDataset) -> None:
-        self.sharding, self._open_local, self._cardinality = (
+        self.sharding, self._open_evenly, self._cardinality = (
             other.sharding,
-            other._open_local,
+            other._open_evenly,
             other.cardinality,
         )
         self.is_one_sequence, self.batch_size = other.is_one_sequence, other.batch_size
-        self._local, self._pipelines = None, []
+        self.follow(self.live_shares)
 
     def iterate_from(self, num_steps: int) -> Any:
         """See `SourcedDataset`."""
@@ -286,8 +302,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
         return tf.while_loop(has_value, advance, loop_variables, parallel_iterations=1)[1]
 
     def _open(self, local: tf.data.Dataset) -> DistributedIterator:
-        extended = self._strategy.extended
-        if self.fetch_to_device and extended.prefetches_to_devices:
+        extended, division = self._strategy.extended, self._open_local.division
+        local = local if division is None else division.finish(local)
+        may_read_ahead = division is None or division.is_constant
+        if self.fetch_to_device and extended.prefetches_to_devices and may_read_ahead:
             return DistributedIterator(
                 self._strategy, open_iterator(local, extended.worker_devices), self.batch_size
             )

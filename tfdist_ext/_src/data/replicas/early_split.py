@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import tensorflow as tf
@@ -12,6 +12,7 @@ from tfdist_ext._src.data import augmentation, example_shards, graph_fingerprint
 from tfdist_ext._src.data.preprocessing import batch_maps, costs, deferral
 from tfdist_ext._src.data.preprocessing.map_function import on_element
 from tfdist_ext._src.step.inputs import batches, fingerprints
+from tfdist_ext._src.step.inputs.shares import Shares
 
 # Exchanging the shapes of a batch takes about as much CPU time as splitting and looking up this many sentences.
 _EXAMPLES_PER_EXCHANGE = 32
@@ -98,9 +99,8 @@ def local_pipeline(
     deferred: deferral.Deferred,
     raw: tf.data.Dataset,
     replica_ids: Sequence[int],
-    num_replicas: int,
+    shares: Shares | None,
     compared: augmentation.Comparison = _EVERYTHING,
-    is_elastic: bool = False,
 ) -> tf.data.Dataset:
     """Returns a dataset of the local replicas' batches, paired with all replicas' sizes and the digest.
 
@@ -108,35 +108,37 @@ def local_pipeline(
         deferred: The result of `plan`.
         raw: Its source, in the order that the workers agreed on.
         replica_ids: The replicas of this worker, in ascending order.
-        num_replicas: The number of replicas of all workers.
+        shares: The division, or None if each element of `raw` is paired with its own `Shares.of_replicas`.
         compared: What the digest covers of an element of `raw`.
-        is_elastic: Whether each element of `raw` is paired with `active`; see `batches.split_over_replicas`.
     """
-    pairs = own_examples(deferred, raw, replica_ids, num_replicas, compared, is_elastic)
-    return complete(deferred, pairs, replica_ids, num_replicas, is_elastic)
+    return complete(deferred, own_examples(deferred, raw, replica_ids, shares, compared), replica_ids, shares)
 
 
 def own_examples(
     deferred: deferral.Deferred,
     raw: tf.data.Dataset,
     replica_ids: Sequence[int],
-    num_replicas: int,
+    shares: Shares | None,
     compared: augmentation.Comparison = _EVERYTHING,
-    is_elastic: bool = False,
+    note: Callable[[Any], Any] = lambda element: (),
 ) -> tf.data.Dataset:
-    """The first half of `local_pipeline`: batches of this worker's examples, with a context that ends in the sizes."""
+    """The first half of `local_pipeline`: batches of this worker's examples, with a context that ends in the sizes.
 
-    def select(element: Any) -> tuple[Any, Any]:
-        element, active = element if is_elastic else (element, None)
+    The context also carries what `note` returns for the element of `raw`.
+    """
+
+    def select(given: Any) -> tuple[Any, Any]:
+        element, division = given if shares is None else (given, shares)
         batch, draws = deferred.separate_draws(element)
         positions = tf.range(batches.num_rows(batch))
-        parts, counts = batches.split_over_replicas(positions, replica_ids, num_replicas, None, active)
+        parts, counts = batches.split_over_replicas(positions, replica_ids, division)
         own = tf.concat(parts, axis=0)
         # A worker without examples preprocesses the first one, which gives its empty batch the right shape.
         taken = tf.pad(own, [[0, tf.maximum(1 - tf.size(own), 0)]])
         leaves = tf.nest.flatten(compared.select(element))
         hashes = [tf.fingerprint(tf.reshape(leaf, [1, -1])) for leaf in leaves]
-        return _gather(batch, taken), (draws, own, tf.concat([counts, [batches.digest(hashes)]], axis=0))
+        summary = tf.concat([counts, [batches.digest(hashes)]], axis=0)
+        return _gather(batch, taken), (draws, own, note(given), summary)
 
     return deferred.join_inputs(raw.map(on_element(select, raw)))
 
@@ -145,18 +147,20 @@ def complete(
     deferred: deferral.Deferred,
     pairs: tf.data.Dataset,
     replica_ids: Sequence[int],
-    num_replicas: int,
-    is_elastic: bool = False,
+    shares: Shares | None,
+    with_note: Callable[[Any, Any], Any] = lambda parts, note: parts,
 ) -> tf.data.Dataset:
-    """The second half of `local_pipeline`: applies the functions of whole batches, and splits among the replicas."""
-    raw_spec = deferred.separate_draws(deferred.source.element_spec)[0]
-    size = None if is_elastic else batches.static_num_rows(raw_spec)
+    """The second half of `local_pipeline`: applies the functions of whole batches, and splits among the replicas.
+
+    An element has the result of `with_note` in place of the replicas' batches.
+    """
+    size = batches.static_num_rows(deferred.separate_draws(deferred.source.element_spec)[0])
     own_size = None
-    if size is not None and size >= num_replicas:
-        own_size = sum(len(range(index, size, num_replicas)) for index in replica_ids)
+    if size is not None and shares is not None and all(rows := shares.rows(size)):
+        own_size = sum(rows[index] for index in replica_ids)
 
     def split(pair: tuple[Any, Any]) -> tuple[Any, tf.Tensor]:
-        batch, (draws, own, summary) = pair
+        batch, (draws, own, note, summary) = pair
         if any(map(batch_maps.needs_full_size, deferred.maps)):
             # Copies of a local example stand in for those of other workers.
             slots = tf.scatter_nd(own[:, None], tf.range(tf.size(own)), [tf.reduce_sum(summary[:-1])])
@@ -164,7 +168,8 @@ def complete(
         else:
             batch = batches.slice_rows(deferred.apply_maps(batch, draws), 0, tf.size(own, tf.int64))
         num_local = len(replica_ids)
-        return batches.split_over_replicas(batch, range(num_local), num_local, own_size)[0], summary
+        parts, _ = batches.split_over_replicas(batch, range(num_local), Shares.even(num_local), own_size)
+        return with_note(parts, note), summary
 
     return deferred.map(pairs, split)
 

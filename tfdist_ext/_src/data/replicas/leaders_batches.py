@@ -7,6 +7,7 @@ another worker's differs.
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import numpy as np
@@ -16,8 +17,8 @@ from tfdist_ext._src.base import compat
 from tfdist_ext._src.data import seeding
 from tfdist_ext._src.data.replicas import local_passes
 from tfdist_ext._src.data.replicas.distributed_dataset import DistributedDataset
+from tfdist_ext._src.data.replicas.divisions import Division, EvenDivision, LiveDivision
 from tfdist_ext._src.data.replicas.exchanging_pipeline import ExchangingPipeline, _stream, plain
-from tfdist_ext._src.step.inputs import batches
 
 _SENDABLE = (tf.TensorSpec, tf.RaggedTensorSpec, tf.SparseTensorSpec)
 _PYTHON_CALLS = frozenset(["PyFunc", "EagerPyFunc"])
@@ -41,9 +42,15 @@ def follow(dataset: tf.data.Dataset, distributed: DistributedDataset, strategy: 
     is_sendable = all(isinstance(spec, _SENDABLE) for spec in tf.nest.flatten(dataset.element_spec))
     if not in_python or not is_sendable or any(map(compat.cache_file, stages)):
         return distributed
+    replica_ids = strategy.extended.local_replica_ids
+    even = EvenDivision(replica_ids, strategy.num_replicas_in_sync)
+    opening = local_passes.OpenLocal(*seeding.own_order(dataset), division=even)
     followed = _LeadersBatches(
         strategy,
-        local_passes.OpenLocal(*seeding.own_order(dataset)),
+        dataclasses.replace(
+            opening,
+            following=lambda live: dataclasses.replace(opening, division=LiveDivision(replica_ids, live)),
+        ),
         distributed.sharding,
         distributed.batch_spec,
         distributed.cardinality,
@@ -81,15 +88,19 @@ class _LeadersBatches(DistributedDataset):
     def _exchanging(self, elements: tf.data.Dataset) -> ExchangingPipeline:
         if not self.sharding.by_rows:
             return super()._exchanging(elements)
-        return _Pipeline(elements, self._strategy, self._open_local(0).element_spec, self.batch_size)
+        spec, division = self._open_local(0).element_spec, self._open_local.division
+        assert division is not None
+        return _Pipeline(elements, self._strategy.extended, spec, self.batch_size, division)
 
 
 class _Pipeline(ExchangingPipeline):
     """Exchanges the hash of each batch, and the leader's batch if the hashes differ. A pass ends with the leader's."""
 
-    def __init__(self, elements: tf.data.Dataset, strategy: Any, spec: Any, batch_size: int | None):
-        self._spec, self._batch_size, self._num_replicas = spec, batch_size, strategy.num_replicas_in_sync
-        super().__init__(elements, strategy.extended)
+    def __init__(
+        self, elements: tf.data.Dataset, extended: Any, spec: Any, batch_size: int | None, division: Division
+    ):
+        self._spec, self._batch_size, self._division = spec, batch_size, division
+        super().__init__(elements, extended)
 
     def _compare(self, number: int, index: int, count: int, own: int) -> tuple[np.int64, np.bool_, np.bool_]:
         number, _, hashes, _ = self._exchange(number, index, count, own > 0, [own], np.zeros(0, np.int64))
@@ -123,11 +134,7 @@ class _Pipeline(ExchangingPipeline):
                 for string, spec in zip(tf.unstack(strings), specs, strict=True)
             ]
             batch = tf.nest.pack_sequence_as(self._spec, tensors, expand_composites=True)
-            replica_ids = self._extended.local_replica_ids
-            parts, counts = batches.split_over_replicas(
-                batch, replica_ids, self._num_replicas, self._batch_size
-            )
-            return parts, tf.concat([counts, tf.zeros([1], tf.int64)], axis=0)
+            return self._division.split(batch, tf.zeros([], tf.int64), self._batch_size)
 
         numbered = tf.data.Dataset.zip(tf.data.Dataset.counter(), elements)
         exchanges = numbered.scan((tf.constant(-1, tf.int64), tf.constant(0, tf.int64)), exchanged)

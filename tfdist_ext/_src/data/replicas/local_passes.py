@@ -14,12 +14,16 @@ from tfdist_ext._src.base import compat
 from tfdist_ext._src.data import augmentation, dataset_graphs, messages, seeding
 from tfdist_ext._src.data.preprocessing import batch_maps, deferral, skipping
 from tfdist_ext._src.data.replicas import early_split, file_lists, sharding_policy, whole_batches
+from tfdist_ext._src.data.replicas.divisions import Division, EvenDivision, LiveDivision, LiveShares
 from tfdist_ext._src.data.replicas.exchanging_pipeline import allows_read_ahead, plain
 from tfdist_ext._src.data.replicas.joint_padding import JointPadding
 from tfdist_ext._src.data.replicas.own_shard import OwnShard
 from tfdist_ext._src.step.inputs import batches
+from tfdist_ext._src.step.inputs.shares import Shares
 
 _LENGTH = "length"
+_CACHES = "each worker caches its own preprocessed examples"
+_PADS = "`padded_batch` pads examples that the workers preprocess separately"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,6 +41,9 @@ class OpenLocal:
         open_alone: With `padding`, returns a complete local pipeline that needs no exchange, if there is one.
         num_rounds: See `ExchangingPipeline`.
         find_whole: See `whole_batches.find`.
+        division: Divides global batches. None if the worker reads only its own examples.
+        following: Returns the same passes under shares that can change, or None if its examples are fixed.
+        why_even: The reason for that.
     """
 
     open_pass: Callable[[int], tf.data.Dataset]
@@ -48,6 +55,9 @@ class OpenLocal:
     open_alone: Callable[[], tf.data.Dataset] | None = None
     num_rounds: int = 1
     find_whole: Callable[[], whole_batches.WholeBatches | None] = lambda: None
+    division: Division | None = None
+    following: Callable[[LiveShares], OpenLocal] | None = None
+    why_even: str = "each worker reads its own examples"
 
     def __call__(self, number: int) -> tf.data.Dataset:
         """Returns the local pipeline of a pass."""
@@ -88,32 +98,36 @@ def of_shared_batches(
     if early is not None:  # Only `open_alone` splits preprocessed batches.
         of_results = augmentation.comparison(local) if compared.positions else augmentation.Comparison()
 
-    @plain
-    def split(*components: Any) -> tuple[Any, tf.Tensor]:
-        batch = unwrapped(components, local.element_spec)
-        parts, counts = batches.split_over_replicas(batch, replica_ids, num_replicas, size)
-        digest = of_results.digest(batch) if extended.num_workers > 1 else tf.zeros([], tf.int64)
-        return parts, tf.concat([counts, [digest]], axis=0)
+    def splitting(division: Division) -> Callable[..., Any]:
+        @plain
+        def split(*components: Any) -> tuple[Any, tf.Tensor]:
+            batch = unwrapped(components, local.element_spec)
+            digest = of_results.digest(batch) if extended.num_workers > 1 else tf.zeros([], tf.int64)
+            return division.split(batch, digest, size)
 
+        return split
+
+    even = EvenDivision(replica_ids, num_replicas)
     pads = early is not None and early_split.pads_to_longest(early)
     is_cached = early is not None and early.is_cached
 
-    def divide(source: tf.data.Dataset) -> tf.data.Dataset:
+    def divide(division: Division, source: tf.data.Dataset) -> tf.data.Dataset:
         if early is None:
-            return _map_in_order(source, split, allows_read_ahead(dataset))
-        own_part = early_split.own_examples if pads else early_split.local_pipeline
-        return own_part(early, source, replica_ids, num_replicas, compared)
+            return _map_in_order(source, splitting(division), allows_read_ahead(dataset))
+        if pads:
+            return early_split.own_examples(early, source, replica_ids, even.shares, compared)
+        return division.preprocess(early, source, compared)
 
-    def open_pass(index: int) -> tf.data.Dataset:
+    def open_pass(division: Division, index: int) -> tf.data.Dataset:
         if pads or not is_cached:
-            return divide(reopen(index))
+            return divide(division, reopen(index))
         key = "cache", tuple(replica_ids), num_replicas
-        return dataset_graphs.remembered(dataset, key, lambda: divide(reopen(index)).cache())
+        return dataset_graphs.remembered(dataset, key, lambda: divide(division, reopen(index)).cache())
 
-    def open_at(num_steps: int) -> tf.data.Dataset | None:
+    def open_at(division: Division, num_steps: int) -> tf.data.Dataset | None:
         skip = skipping.skip_ahead if early is None else skipping.skip
         rest = None if is_cached else skip(reopen(0), num_steps)
-        return None if rest is None else divide(rest)
+        return None if rest is None else divide(division, rest)
 
     def find_whole() -> whole_batches.WholeBatches | None:
         if not same_each_pass or compared.positions:
@@ -122,18 +136,31 @@ def of_shared_batches(
 
     length = dataset_graphs.remembered(dataset, _LENGTH, lambda: int(dataset.cardinality()))
     exchanges = not _all_know_the_end(length, extended)
-    opening = OpenLocal(
-        open_pass, same_each_pass, exchanges, open_at, early is not None, find_whole=find_whole
-    )
-    if early is None or not pads:
+
+    def under(division: Division) -> OpenLocal:
+        first, later = functools.partial(open_pass, division), functools.partial(open_at, division)
+        return OpenLocal(
+            first,
+            same_each_pass,
+            exchanges,
+            later,
+            early is not None,
+            find_whole=find_whole,
+            division=division,
+        )
+
+    if early is None or not (pads or is_cached):
+        return dataclasses.replace(
+            under(even), following=lambda live: under(LiveDivision(replica_ids, live, early, compared))
+        )
+    opening = dataclasses.replace(under(even), why_even=_PADS if pads else _CACHES)
+    if not pads:
         return opening
 
     def open_alone() -> tf.data.Dataset:
-        return (dataset if is_cached else early.finish(reopen(0))).map(split)
+        return (dataset if is_cached else early.finish(reopen(0))).map(splitting(even))
 
-    complete = functools.partial(
-        early_split.complete, early, replica_ids=replica_ids, num_replicas=num_replicas
-    )
+    complete = functools.partial(early_split.complete, early, replica_ids=replica_ids, shares=even.shares)
     padding = JointPadding(early.join, complete, is_cached, -1 if exchanges else length)
     alone = open_alone if same_each_pass and not exchanges else None
     return dataclasses.replace(opening, exchanges=True, padding=padding, open_alone=alone)
@@ -157,7 +184,7 @@ def of_own_batches(
     @plain
     def split(*components: Any) -> tuple[Any, tf.Tensor]:
         batch = unwrapped(components, local.element_spec)
-        parts, counts = batches.split_over_replicas(batch, tuple(range(num_local)), num_local, size)
+        parts, counts = batches.split_over_replicas(batch, range(num_local), Shares.even(num_local), size)
         if is_steady:
             counts = tf.tile(counts, [extended.num_workers])
         elif num_local != num_replicas:
@@ -174,6 +201,7 @@ def of_own_batches(
             lambda _: divide(sharding_policy.split_batches(shard.open(), extended.num_workers)),
             shard.same_each_pass,
             num_rounds=shard.num_rounds,
+            why_even="`shard_examples` gives each worker its own examples",
         )
 
     def open_at(num_steps: int) -> tf.data.Dataset | None:
@@ -181,7 +209,10 @@ def of_own_batches(
         return None if rest is None else divide(rest)
 
     reopen, same_each_pass = seeding.own_order(local, copied_from=dataset)
-    return OpenLocal(lambda number: divide(reopen(number)), same_each_pass, not is_steady, open_at)
+    why_even = f"each worker reads its own examples under the auto_shard_policy {sharding.policy}"
+    return OpenLocal(
+        lambda number: divide(reopen(number)), same_each_pass, not is_steady, open_at, why_even=why_even
+    )
 
 
 def _map_in_order(

@@ -21,6 +21,7 @@ from tfdist_ext._src.data import dataset_graphs, example_shards, messages
 from tfdist_ext._src.data.replicas import file_lists, input_agreement, own_shard
 from tfdist_ext._src.data.seeded_graph import SeededGraph
 from tfdist_ext._src.step.inputs import batches, shard_requests
+from tfdist_ext._src.step.inputs.shares import Shares
 
 _FILE_READERS = ("TFRecordDataset", "TextLineDataset", "FixedLengthRecordDataset", "ParquetDataset")
 # Steps that give the same rows, in whatever order, when each worker does them on files of its own.
@@ -287,12 +288,12 @@ def split_batches(dataset, num_parts: int):
     def cut(*batch):
         batch = batch[0] if len(batch) == 1 and not isinstance(spec, tuple) else batch
         rows = batches.common_num_rows(batch, "Set the dataset's auto_shard_policy to DATA.")
+        counts = batches.rows_by_shares(rows, Shares.even(num_parts))
+        starts = tf.cumsum(counts, exclusive=True)
 
         @tf.autograph.experimental.do_not_convert
         def part(index):
-            extra = rows % num_parts
-            size = rows // num_parts + tf.cast(index < extra, tf.int64)
-            return batches.slice_rows(batch, index * (rows // num_parts) + tf.minimum(index, extra), size)
+            return batches.slice_rows(batch, starts[index], counts[index])
 
         return tf.data.Dataset.range(tf.minimum(rows, num_parts)).map(part)
 

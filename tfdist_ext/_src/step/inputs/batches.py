@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import types
+from collections.abc import Iterable
 from typing import Any
 
 import tensorflow as tf
+
+from tfdist_ext._src.step.inputs.shares import Shares, divide
+
+_OPS = types.SimpleNamespace(sum=tf.reduce_sum, sign=tf.sign, cumsum=tf.cumsum, clip=tf.clip_by_value)
 
 
 def num_rows(structure) -> tf.Tensor:
@@ -113,53 +119,54 @@ def slice_rows(structure, start, size):
     return tf.nest.map_structure(cut, structure)
 
 
+def rows_by_shares(size: tf.Tensor, shares: Shares | tf.Tensor) -> tf.Tensor:
+    """Returns the number of examples of each replica. A tensor holds the weights of `Shares.of_replicas`."""
+    return divide(size, _weights(shares), _OPS)
+
+
+def _weights(shares: Shares | tf.Tensor) -> tf.Tensor:
+    return tf.constant(shares.of_replicas) if isinstance(shares, Shares) else shares
+
+
 def split_over_replicas(
-    structure, replica_ids, num_replicas, known_rows: int | None, active: tf.Tensor | None = None
-):
+    structure: Any, replica_ids: Iterable[int], shares: Shares | tf.Tensor, known_rows: int | None = None
+) -> tuple[tuple[Any, ...], tf.Tensor]:
     """Cuts a global batch into the sub-batches of some replicas.
 
-    If the components have different batch sizes, no split is known to preserve the result, so replica 0 receives the
-    whole batch. Its row count is then that of the first component.
+    If the components have different batch sizes, no split is known to preserve the result, so the first replica with a
+    share receives the whole batch. Its row count is then that of the first component.
 
     Args:
         structure: The global batch.
         replica_ids: Replicas to cut out.
-        num_replicas: Number of replicas of the global batch.
+        shares: The division; see `rows_by_shares`.
         known_rows: Rows of the batch when they are fixed, else None.
-        active: bool `[num_replicas]`, the replicas that receive examples; by default all. Requires `known_rows=None`.
 
     Returns:
         Pair of a tuple of sub-batches, one for each of `replica_ids`, and the int64 tensor `[num_replicas]` of the
         rows of every replica.
     """
     # With fewer rows some replica would be empty, and known to be: layers are then traced for an axis of no length.
-    if known_rows is not None and known_rows >= num_replicas:
+    if known_rows is not None and isinstance(shares, Shares) and all(fixed := shares.rows(known_rows)):
         rows = common_num_rows(structure, "Give all components a static batch size, or none of them.")
-        quotient, remainder = divmod(known_rows, num_replicas)
-        parts = [
-            slice_rows(structure, index * quotient + min(index, remainder), quotient + (index < remainder))
-            for index in replica_ids
-        ]
-        return tuple(parts), _even_counts(rows, num_replicas)
+        parts = [slice_rows(structure, sum(fixed[:index]), fixed[index]) for index in replica_ids]
+        return tuple(parts), rows_by_shares(rows, shares)
     structure = tf.nest.map_structure(_with_rows_forgotten, structure)
-    sizes = component_sizes(structure)
+    sizes, weights = component_sizes(structure), _weights(shares)
     is_uniform = tf.reduce_all(sizes == sizes[0])
-    even, first = _even_counts(sizes[0], num_replicas), tf.one_hot(0, num_replicas, dtype=tf.int64)
-    if active is not None:
-        ones = tf.cast(active, tf.int64)
-        count, before = tf.reduce_sum(ones), tf.cumsum(ones, exclusive=True)
-        even = ones * (sizes[0] // count + tf.cast(before < sizes[0] % count, tf.int64))
-        first = ones * tf.cast(before == 0, tf.int64)
+    counts = rows_by_shares(sizes[0], weights)
+    first = tf.sign(weights) * tf.cast(tf.cumsum(weights, exclusive=True) == 0, tf.int64)
     # A slice stops at the end of a shorter component.
-    lengths = tf.where(is_uniform, even, first * tf.reduce_max(sizes))
-    starts = tf.cumsum(even, exclusive=True) * tf.cast(is_uniform, tf.int64)
+    lengths = tf.where(is_uniform, counts, first * tf.reduce_max(sizes))
+    starts = tf.cumsum(counts, exclusive=True) * tf.cast(is_uniform, tf.int64)
     parts = [slice_rows(structure, starts[index], lengths[index]) for index in replica_ids]
-    return tuple(parts), tf.where(is_uniform, even, first * sizes[0])
+    return tuple(parts), tf.where(is_uniform, counts, first * sizes[0])
 
 
-def _even_counts(rows: tf.Tensor, num_replicas: int) -> tf.Tensor:
-    has_extra = tf.range(num_replicas, dtype=tf.int64) < rows % num_replicas
-    return rows // num_replicas + tf.cast(has_extra, tf.int64)
+def digest_with_rows(digest: tf.Tensor, rows: tf.Tensor) -> tf.Tensor:
+    """Returns a `digest` that also covers how the batch was divided."""
+    ends = tf.cumsum(rows)
+    return (digest + tf.reduce_sum(ends * ends)) % 2**16
 
 
 def _with_rows_forgotten(value):

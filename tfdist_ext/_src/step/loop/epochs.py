@@ -95,7 +95,10 @@ class Epochs(compat.EpochIterator):
         given: The `x` that the loop received.
         first_step: The step at which the epoch begins. It is 0 unless a checkpoint was saved within the epoch.
         may_save_iterator: Whether checkpoints contain the state of the dataset's iterator.
+        shares: What the reader of a synchronous strategy divides the batches by, unless they are always even.
     """
+
+    shares: Any = None
 
     def __init__(self, distribute_strategy: tf.distribute.Strategy | None = None, *args: Any, **kwargs: Any):
         self.given, self.first_step, self.may_save_iterator = kwargs.get("x"), 0, False

@@ -1,7 +1,7 @@
 """Divides each global batch among the workers that train when its step runs.
 
 Every worker reads the unprocessed global batches and keeps them until their step is committed. Only preprocessing runs
-ahead for a particular set of workers, so a change repeats that much and never reopens the source.
+ahead for particular shares, so a change repeats that much and never reopens the source.
 """
 
 from __future__ import annotations
@@ -9,10 +9,9 @@ from __future__ import annotations
 import functools
 import threading
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
-import numpy as np
 import tensorflow as tf
 
 from tfdist_ext._src.base import compat
@@ -23,6 +22,7 @@ from tfdist_ext._src.data.held_iterator import HeldIterator
 from tfdist_ext._src.data.replicas import distributed_dataset, early_split, input_agreement
 from tfdist_ext._src.data.replicas.replica_values import PerReplicaBatch
 from tfdist_ext._src.step.inputs import batches, fingerprints, shard_requests
+from tfdist_ext._src.step.inputs.shares import Shares
 from tfdist_ext._src.synchronous.elastic.feed import Feed
 
 _POLICIES = tf.data.experimental.AutoShardPolicy
@@ -138,25 +138,19 @@ class _Reader:
         return iter(self._dataset)
 
     @functools.cached_property
-    def active_spec(self) -> tf.TensorSpec:
-        return tf.TensorSpec([self.num_local * self.num_workers], tf.bool)
+    def weights_spec(self) -> tf.TensorSpec:
+        return tf.TensorSpec([self.num_local * self.num_workers], tf.int64)
 
     @functools.cached_property
     def step_input(self) -> StepInput:
         return StepInput(self)
 
-    def active(self, workers: Sequence[int]) -> tf.Tensor:
-        return tf.constant(np.tile(np.isin(np.arange(self.num_workers), workers), self.num_local))
-
     @functools.cached_property
     def preprocessing(self) -> tf.data.Dataset:
         """Preprocesses this worker's examples of the batches from `feed`."""
         assert self.early is not None
-        raw = self.feed.dataset((self.spec, self.active_spec))
-        num_replicas = self.num_local * self.num_workers
-        return early_split.local_pipeline(
-            self.early, raw, self.replica_ids, num_replicas, self.compared, is_elastic=True
-        ).prefetch(2)
+        raw = self.feed.dataset((self.spec, self.weights_spec))
+        return early_split.local_pipeline(self.early, raw, self.replica_ids, None, self.compared).prefetch(2)
 
 
 class Pass:
@@ -174,8 +168,8 @@ class Pass:
         self._source.close_with(self)
         self._window = _Window(self._source)
         self._index = 0
-        self._workers: tuple[int, ...] = ()
-        self._active: tf.Tensor | None = None
+        self._shares: Shares | None = None
+        self._weights: tf.Tensor | None = None
         self._preprocessed: HeldIterator | None = None
         self._preprocessed_index = -1
         self._fed: Iterator[Any] = iter(())
@@ -220,28 +214,32 @@ class Pass:
         """How a step receives the batches of this pass."""
         return self._reader.step_input
 
-    def take(self, workers: tuple[int, ...]) -> Any:
+    def take(self, shares: Shares) -> Any:
         """Returns the current batch in the form of `step_input`; raises `StopIteration` at the end."""
-        if workers != self._workers:
-            self._workers, self._active, self._preprocessed_index = workers, self._reader.active(workers), -1
+        if shares != self._shares:
+            self._shares, self._weights, self._preprocessed_index = (
+                shares,
+                tf.constant(shares.of_replicas),
+                -1,
+            )
         if self._reader.early is None:
-            return self._window.get(self._index), self._active
+            return self._window.get(self._index), self._weights
         if self._preprocessed is None or self._preprocessed_index != self._index:
             self._restart_preprocessing()
         assert self._preprocessed is not None
         self._preprocessed_index = self._index + 1
         return next(self._preprocessed.iterator)
 
-    def with_workers(self, batch: Any, workers: tuple[int, ...]) -> Any:
+    def with_shares(self, batch: Any, shares: Shares) -> Any:
         """Returns an iterated batch in the form of `step_input`, if the pass does not split early."""
-        return batch, self._reader.active(workers)
+        return batch, tf.constant(shares.of_replicas)
 
     def _restart_preprocessing(self) -> None:
-        window, first, active = self._window, self._index, self._active
+        window, first, weights = self._window, self._index, self._weights
         if self._preprocessed is not None:
             self._preprocessed.close()
         # The pass owns the batches, so that the pipeline's threads do not keep them alive.
-        self._fed = ((batch, active) for batch in window.read_from(first))
+        self._fed = ((batch, weights) for batch in window.read_from(first))
         self._reader.feed.set_next(self._fed)
         self._preprocessed = HeldIterator(iter(self._reader.preprocessing))
         self._preprocessed.close_with(self)
@@ -308,7 +306,7 @@ class StepInput:
         functions = () if reader.early is None else reader.early.functions()
         self.preprocessing_graphs = [function.function.graph for function in functions]
         self.spec = (
-            reader.preprocessing.element_spec if is_preprocessed else (reader.spec, reader.active_spec)
+            reader.preprocessing.element_spec if is_preprocessed else (reader.spec, reader.weights_spec)
         )
         self.key = repr((self.spec, self._salt, self.batch_size, self._compared.positions))
 
@@ -318,10 +316,10 @@ class StepInput:
             parts, summary = element
             rows, digest = summary[:-1], summary[-1]
         else:
-            batch, active = element
-            parts, rows = batches.split_over_replicas(batch, self._replica_ids, active.shape[0], None, active)
+            batch, weights = element
+            parts, rows = batches.split_over_replicas(batch, self._replica_ids, weights)
             digest = self._compared.digest(batch)
-        digest = (digest + self._salt) % 2**16
+        digest = batches.digest_with_rows(digest + self._salt, rows)
         return tf.nest.map_structure(
             lambda *values: None if values[0] is None else PerReplicaBatch(values, rows, digest), *parts
         )

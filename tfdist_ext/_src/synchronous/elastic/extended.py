@@ -13,6 +13,7 @@ from tfdist_ext._src.cluster.specification import ClusterSpecification
 from tfdist_ext._src.collectives.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext._src.collectives.elastic.session import RECOVERABLE
 from tfdist_ext._src.collectives.process_group import ProcessGroup
+from tfdist_ext._src.step.inputs.shares import Shares
 from tfdist_ext._src.synchronous import sharded_variable
 from tfdist_ext._src.synchronous.elastic.dataset import ElasticDataset, reject_input
 from tfdist_ext._src.synchronous.elastic.job import Job
@@ -56,9 +57,9 @@ class ElasticExtended(MultiWorkerExtended):
         self.groups.world.quiet_errors = RECOVERABLE
         self.features = [_Transactions(), *self.features]
 
-    def replicas_for_single_batch(self) -> tf.Tensor:
+    def shares_of_single_batch(self) -> Shares:
         """See `SynchronousExtended`. Elastic workers compute a single batch alone."""
-        return tf.constant([index in self.local_replica_ids for index in range(self._num_replicas_in_sync)])
+        return self.pacing.among([self.worker_index])
 
     def replica_for_whole_batch(self, rows: tf.Tensor) -> tf.Tensor:
         """See `SynchronousExtended`. The first worker may be absent."""

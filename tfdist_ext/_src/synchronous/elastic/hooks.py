@@ -14,6 +14,7 @@ from tfdist_ext._src.cluster import environment
 from tfdist_ext._src.collectives.elastic.active_group import CUSTOM_LOOP
 from tfdist_ext._src.collectives.process_group import ProcessGroup
 from tfdist_ext._src.data.replicas import sharded_py_dataset
+from tfdist_ext._src.step.inputs.shares import Shares
 from tfdist_ext._src.step.keras import row_states
 from tfdist_ext._src.step.loop import loop as loops
 from tfdist_ext._src.step.loop.epochs import Epochs
@@ -75,7 +76,8 @@ class ElasticHooks(SynchronousHooks):
         return next((loop.kind for loop in loops.running(self.strategy)), "")
 
     @property
-    def _is_alone(self) -> bool:
+    def is_alone(self) -> bool:
+        """See `SynchronousHooks`."""
         loop = next(loops.running(self.strategy), None)
         return loop is not None and not loop.is_validation and loop.find(Membership) is None
 
@@ -146,7 +148,9 @@ class ElasticHooks(SynchronousHooks):
 
         def predict_one(batches: Pass, batch: Any) -> Any:
             def attempt() -> Any:
-                return function(batches.step_input, batches.with_workers(batch, session.group.workers))
+                return function(
+                    batches.step_input, batches.with_shares(batch, self._shares(PredictStep.method))
+                )
 
             self._compare_steps(model, function, batches, lambda: fingerprint_of(batch))
             if (outputs := self._transact(attempt)) is not None:
@@ -174,7 +178,7 @@ class ElasticHooks(SynchronousHooks):
     ) -> None:
         """Compares the members before the first step of a pass."""
         was_compared, batches.is_compared = batches.is_compared, True
-        if not (was_compared or self._is_alone or self._job.is_skipping):
+        if not (was_compared or self.is_alone or self._job.is_skipping):
             job, batch, identity = self._job, fingerprint(), function.identity(batches.step_input)
             files = batches.sample_files()
 
@@ -185,11 +189,22 @@ class ElasticHooks(SynchronousHooks):
             job.agree(compare)
 
     def _attempt(self, function: StepFunction, batches: Pass) -> Any:
-        logs = function(batches.step_input, batches.take(self._job.session.group.workers))
+        logs = function(batches.step_input, batches.take(self._shares(function.method)))
         return {} if logs is None else logs
 
+    def _shares(self, method: str) -> Shares:
+        """Returns the division of a step in the open transaction."""
+        group, pacing = self._job.session.group, self.strategy.extended.pacing
+        if self.is_alone or len(group.workers) == 1:  # The others must not notice what one worker does alone.
+            return pacing.among(group.workers)
+        if group.members is not None:
+            pacing.enter(group.members, group.workers)
+        if method == PredictStep.method:  # It is not measured.
+            return pacing.latest
+        return pacing.of(method).shares
+
     def _transact(self, function: Callable[[], Any]) -> Any:
-        if not self._is_alone:
+        if not self.is_alone:
             return self._job.run(function)
         with self._job.session.alone():
             return function()

@@ -31,9 +31,10 @@ _jobs: dict[tuple[str, ...], tuple[Job, Settings]] = {}
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The arguments of `MultiWorkerMirroredStrategy` that concern connections."""
+    """The arguments of `MultiWorkerMirroredStrategy` that all elastic strategies of a job share."""
 
     elastic: Elastic
+    shares: str
     secret: str | None = dataclasses.field(repr=False)
     insecure: bool
     on_mismatch: Any
@@ -128,7 +129,7 @@ def _start(cluster: ClusterSpecification, addresses: tuple[str, ...], settings: 
     )
     hello = {
         "task": describe_this_task(cluster, seed=compat.global_seed()),
-        "limits": {"task": str(cluster.task), **dataclasses.asdict(limits)},
+        "limits": {"task": str(cluster.task), "shares": settings.shares, **dataclasses.asdict(limits)},
     }
 
     def check_hello(other: Mapping[str, Any]) -> None:

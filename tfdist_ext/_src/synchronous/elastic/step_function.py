@@ -42,6 +42,7 @@ class StepFunction:
         note_marks: Callable[[Any], None] | None = None,
     ):
         self._model, self._step, self._note_marks = model, step, note_marks
+        self.method = step.method
         self._traces: dict[str, _Trace] = {}
         self._identities: weakref.WeakKeyDictionary[StepInput, StepIdentity] = weakref.WeakKeyDictionary()
 

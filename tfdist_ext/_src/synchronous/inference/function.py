@@ -117,7 +117,7 @@ def merged(loop: Loop, epochs: Epochs, executions: Iterator[Execution]) -> Itera
         if _all_agree(strategy, function.state(specs) if function else None, dataset) and function:
             step = function.local_step(specs, lambda: (dataset.batch(0), dataset.bounds(0)[1]))
         if step is not None:
-            source = ArraySource(dataset, strategy.extended, step.bytes_per_example)
+            source = ArraySource(dataset, strategy.extended, step.pace, step.bytes_per_example)
         divides_batches = loop.kind == "predict" and isinstance(
             loop.model.predict_function, InferenceFunction
         )
@@ -194,7 +194,9 @@ def _read_undivided(
     if step is None or not (is_short or is_small(whole.batch_size, step.bytes_per_example)):
         return None
     dataset.undivided = whole
-    return step, WholeBatchSource(strategy.extended, step.bytes_per_example, whole.batch_size, length)
+    return step, WholeBatchSource(
+        strategy.extended, step.pace, step.bytes_per_example, whole.batch_size, length
+    )
 
 
 def _step_for_pipeline(strategy: Any, function: InferenceFunction | None, iterator: Any) -> LocalStep | None:

@@ -44,6 +44,8 @@ class LocalStep(DistributedStep):
         structure: That of the predictions.
         result_specs: The spec of each prediction, or of the change of each metric variable.
         bytes_per_example: See `independence.bytes_per_example`.
+        pace: The shares of its loops.
+        num_rounds: In how many rounds it has run.
     """
 
     packing: Packing
@@ -53,6 +55,7 @@ class LocalStep(DistributedStep):
     def __init__(self, step: Step, specs: Any, first: Any, size: int):
         self.model, self._step, self._size = step.model, step, size
         strategy = step.model.distribute_strategy
+        self.pace, self.num_rounds = strategy.extended.pacing.of(step.method), 0
         if step.method == "predict_step":
             # One device predicts with the shapes of the batch itself, which custom code and `build` may use.
             is_built = all(layer.built for layer in compat.layers_of(step.model))

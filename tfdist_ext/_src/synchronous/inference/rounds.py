@@ -18,6 +18,7 @@ from tfdist_ext._src.synchronous import same_input
 from tfdist_ext._src.synchronous.inference.local_step import LocalStep
 from tfdist_ext._src.synchronous.inference.results import Results
 from tfdist_ext._src.synchronous.inference.sources import Source
+from tfdist_ext._src.synchronous.pacing.meter import Report
 
 # Bounds the pauses of the progress bar, and how late a lost worker is noticed.
 ROUND_SECONDS = 0.5
@@ -25,7 +26,8 @@ _ROUND_BYTES = 8 << 20
 # The first batches can be unusually fast, because they were prefetched.
 _GROWTH = 16
 # The record of a worker whose input has failed. All others propose a positive size.
-_FAILED = (0, 0, 0, 0, 0)
+_NUM_FIELDS = 5
+_FAILED = (0,) * (_NUM_FIELDS + len(Report._fields))
 
 
 @dataclasses.dataclass
@@ -67,6 +69,9 @@ class Rounds:
         self._group = step.model.distribute_strategy.extended.data_group
         self._first = self._count = 0
         self._size, self._began = source.period, 0.0
+        # What the round has had so far: the examples of this worker and of all, the largest batch, and the time.
+        self._num_own = self._num_all = self._batch_size = 0
+        self._seconds, self._shares = 0.0, step.pace.shares
 
     def run(self, executions: Iterator[Execution]) -> Iterator[Execution]:
         """Computes the batches of Keras' executions, and yields an execution for each round."""
@@ -100,18 +105,38 @@ class Rounds:
         if self._count == self._first:
             self._results.begin_round()
             self._began = time.monotonic()
+            self._num_own, self._num_all, self._seconds, self._shares = 0, 0, 0.0, self._step.pace.shares
+        began = time.monotonic()
         if element is not None:
             self._results.add(self._count, self._step(element))
         self._count += 1
+        if self._step.pace.meter is not None:
+            rows = self._source.rows
+            self._seconds += time.monotonic() - began
+            self._num_own += sum(rows[self._group.rank :: self._group.size])
+            self._num_all, self._batch_size = self._num_all + sum(rows), max(self._batch_size, sum(rows))
+
+    def _report(self) -> tuple[int, ...]:
+        """Returns this worker's `Report` in microseconds, as if it had computed exactly its share of the round."""
+        step, weights = self._step, self._shares.weights
+        report = step.pace.report(
+            self._seconds, self._num_own, not step.num_rounds, step.model.jit_compile, None
+        )
+        step.num_rounds += 1
+        share = self._num_all * weights[self._group.rank] / sum(weights)
+        return round(1e6 * report.seconds * share / max(self._num_own, 1)), *map(int, report[1:])
 
     def _end_round(self, is_last: bool) -> Execution:
         source, group = self._source, self._group
         num_bytes = self._results.bytes_per_batch * (1 if group is None else group.size) / source.period
         self._size = next_size(self._size, time.monotonic() - self._began, num_bytes, source.period)
         if group is not None:
-            records = self._meet((self._size, source.digests, source.sizes, self._count, is_last))
+            own = self._size, source.digests, source.sizes, self._count, is_last, *self._report()
+            records, seconds, flags = np.split(self._meet(own), [_NUM_FIELDS, _NUM_FIELDS + 1], axis=1)
             self._compare(records[:, 1:])
-            self._size = int(records[:, 0].min())
+            self._size, pace = int(records[:, 0].min()), self._step.pace
+            if pace.meter is not None and pace.live is not None and self._count:
+                pace.observe(Report.of_all(seconds[:, 0] / 1e6, flags.sum(0)), self._shares, self._batch_size)
         first, self._first = self._first, self._count
         return first, self._count - 1, Round(self._results.combine())
 

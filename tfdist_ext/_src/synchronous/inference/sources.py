@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import abc
-import functools
 import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from tfdist_ext._src.data.replicas.array_batches import ArrayBatches, as_array
+from tfdist_ext._src.synchronous.pacing.pacing import Pace
 
 # Up to this size of a batch's activations, memory is no reason to divide it, and each call has a noticeable cost.
 _WHOLE_BATCH_BYTES = 64 << 20
@@ -26,11 +26,13 @@ class Source(abc.ABC):
         sizes: A checksum of the batch sizes so far, unless the workers have compared their input in advance.
         digests: Likewise, of the examples.
         reads_alone: Whether reading never waits for other workers, who must therefore be told if it fails.
+        rows: The number of examples of each replica in the latest batch.
     """
 
     reads_alone = False
     period = 1
     sizes = digests = 0
+    rows: Sequence[int] = ()
 
     @abc.abstractmethod
     def read(self, iterator: Any, number: int) -> list[tf.Tensor] | None:
@@ -43,8 +45,8 @@ class PipelineSource(Source):
     def read(self, iterator: Any, number: int) -> list[tf.Tensor]:
         """See `Source`."""
         element = tf.nest.flatten(iterator.next_element(), expand_composites=True)
-        *rows, digest = element[-1].numpy().tolist()
-        self.sizes = zlib.crc32(b"%d " % sum(rows), self.sizes)
+        *self.rows, digest = element[-1].numpy().tolist()
+        self.sizes = zlib.crc32(b"%d " % sum(self.rows), self.sizes)
         self.digests = zlib.crc32(b"%d " % digest, self.digests)
         return element
 
@@ -59,8 +61,14 @@ class _TakingTurns(Source):
 
     reads_alone = True
 
-    def __init__(self, extended: Any, bytes_per_example: float, batch_size: int, num_batches: int | None):
-        self._replica_ids, self._num_workers = extended.local_replica_ids, extended.num_workers
+    def __init__(
+        self, extended: Any, pace: Pace, bytes_per_example: float, batch_size: int, num_batches: int | None
+    ):
+        self._replica_ids, self._num_workers, self._pace = (
+            extended.local_replica_ids,
+            extended.num_workers,
+            pace,
+        )
         self._bytes_per_example = bytes_per_example
         self._num_whole: float = 0
         if is_small(batch_size, bytes_per_example):
@@ -68,13 +76,15 @@ class _TakingTurns(Source):
             self._num_whole = math.inf if num_batches is None else num_batches // self.period * self.period
 
     def _rows(self, number: int, size: int) -> tuple[int, ...]:
-        is_whole = number < self._num_whole and is_small(size, self._bytes_per_example)
-        worker = number % self._num_workers if is_whole else None
-        return rows_of_replicas(size, self._num_workers, len(self._replica_ids), worker)
+        shares = self._pace.shares
+        if number < self._num_whole and is_small(size, self._bytes_per_example):
+            shares = shares.for_turn(number)
+        return shares.rows(size)
 
     def _element(
         self, rows: tuple[int, ...], cut: Callable[[int, int], list[tf.Tensor]]
     ) -> list[tf.Tensor] | None:
+        self.rows = rows
         if not any(rows[replica] for replica in self._replica_ids):
             return None
         parts = (cut(sum(rows[:one]), rows[one]) for one in self._replica_ids)
@@ -84,9 +94,9 @@ class _TakingTurns(Source):
 class ArraySource(_TakingTurns):
     """Slices arrays that the workers have compared."""
 
-    def __init__(self, arrays: ArrayBatches, extended: Any, bytes_per_example: float):
+    def __init__(self, arrays: ArrayBatches, extended: Any, pace: Pace, bytes_per_example: float):
         num_full = arrays.num_examples // arrays.batch_size
-        super().__init__(extended, bytes_per_example, arrays.batch_size, num_full)
+        super().__init__(extended, pace, bytes_per_example, arrays.batch_size, num_full)
         self._arrays = arrays
 
     def read(self, iterator: Any, number: int) -> list[tf.Tensor] | None:
@@ -124,18 +134,3 @@ class WholeBatchSource(_TakingTurns):
             return [tf.constant(array[start : start + count], leaf.dtype) for array, leaf in pairs]
 
         return self._element(rows, cut)
-
-
-@functools.lru_cache(maxsize=1024)
-def rows_of_replicas(size: int, num_workers: int, num_local: int, worker: int | None) -> tuple[int, ...]:
-    """Divides a batch among the replicas of one worker, or of all.
-
-    Example:
-        >>> rows_of_replicas(5, num_workers=2, num_local=2, worker=1)
-        (0, 3, 0, 2)
-    """
-    rows = [0] * (num_workers * num_local)
-    replicas = range(len(rows)) if worker is None else range(worker, len(rows), num_workers)
-    for position, replica in enumerate(replicas):
-        rows[replica] = len(range(position, size, len(replicas)))
-    return tuple(rows)

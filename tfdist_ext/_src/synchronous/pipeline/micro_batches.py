@@ -16,6 +16,7 @@ from tfdist_ext._src.step.analysis import call_sites
 from tfdist_ext._src.step.analysis.verdict import Kind, Verdict
 from tfdist_ext._src.step.contribution import Contribution, Update
 from tfdist_ext._src.step.inputs import batches
+from tfdist_ext._src.step.inputs.shares import Shares
 from tfdist_ext._src.step.keras.draws import parts
 from tfdist_ext._src.synchronous.pipeline import support
 from tfdist_ext._src.synchronous.pipeline.model import PipelineModel, call_stage, num_stages_of
@@ -154,9 +155,8 @@ class MicroBatches:
             yield replica
 
     def _bounds(self, index: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor | int]:
-        index = tf.cast(index, tf.int64)
-        size, rest = self.num_rows // self.limit, self.num_rows % self.limit
-        return index * size + tf.minimum(index, rest), self._size or size + tf.cast(index < rest, tf.int64)
+        counts = batches.rows_by_shares(self.num_rows, Shares.even(self.limit))
+        return tf.gather(tf.cumsum(counts, exclusive=True), index), self._size or tf.gather(counts, index)
 
 
 class _MicroBatchState(replica_state.ReplicaState):

@@ -137,7 +137,8 @@ class Planner:
             check.report_skipped(model, method, verdict, skipped)
         if self._difference and not verdict.needs_whole_batch:
             return check.after_difference(verdict, self._difference, is_static=size is not None)
-        may_vary = is_elastic or (batch.size is not None and batch.size < strategy.num_replicas_in_sync)
+        shares = strategy.extended.pacing.base
+        may_vary = is_elastic or (batch.size is not None and not all(shares.rows(batch.size)))
         if (
             may_vary
             and verdict.needs_static_shapes

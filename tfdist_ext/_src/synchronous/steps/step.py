@@ -24,6 +24,7 @@ from tfdist_ext._src.step.keras import analyzed_steps, building, differences, kn
 from tfdist_ext._src.step.keras.draws import stateful
 from tfdist_ext._src.step.plan import StepPlan, settle
 from tfdist_ext._src.synchronous.gradients import update
+from tfdist_ext._src.synchronous.pacing import pacing
 from tfdist_ext._src.synchronous.steps import step_batches, step_clock, xla
 from tfdist_ext._src.synchronous.steps.distributed_step import DistributedStep
 from tfdist_ext._src.synchronous.steps.planner import Planner
@@ -86,9 +87,11 @@ class Step(DistributedStep):
 
     def _run_together(self, strategy: tf.distribute.Strategy, data: Any) -> Any:
         extended, marks = strategy.extended, self.marks
+        pace = extended.pacing.of(self.method)
+        began, data = (None, data) if pace.meter is None else pace.meter.begin_on(data)
         run = self._capture(strategy, step_batches.as_replica_batches(strategy, data))
         marks.after(run.values)
-        sums = run.path.finish(run.packing.variables, run.values, self._collective)
+        sums = self._sum(run) if began is None else self._sum_with_times(run, pace, began)
         marks.after(sums)
         checks = []
         if extended.outlives_peers and not tf.executing_eagerly():
@@ -103,6 +106,18 @@ class Step(DistributedStep):
         marks.end(run.batch.rows)
         differences.report()
         return logs
+
+    def _sum(self, run: ReplicaRun, *others: Sequence[Value]) -> list[list[Value]]:
+        return run.path.finish(run.packing.variables, [*run.values, *others], self._collective)
+
+    def _sum_with_times(self, run: ReplicaRun, pace: pacing.Pace, began: tf.Tensor) -> list[list[Value]]:
+        assert pace.meter is not None
+        is_static = run.plan.verdict.needs_static_shapes or not run.batch.may_be_empty
+        why_even = pacing.obstacle_in(run.plan.verdict, is_static and not tf.executing_eagerly())
+        describe = functools.partial(pace.report, compiles=xla.is_requested(self.model), why_even=why_even)
+        *sums, times = self._sum(run, pace.meter.report(began, run.batch.rows, run.values, describe))
+        pace.meter.keep(times[0])
+        return sums
 
     def _new_marks(self, extended: Any) -> step_clock.StepMarks:
         # XLA cannot tell the time, and TensorFlow refuses to with deterministic operations.
@@ -145,8 +160,10 @@ class Step(DistributedStep):
                 return step_batches.counted_on_the_first(strategy, gathered(verdict.needs_static_shapes))
             if verdict.split:
                 return gathered(verdict.needs_static_shapes)
-            if batch.may_be_empty and batch.size and savable(strategy).elastic_job is None:
-                return step_batches.with_static_rows(strategy, batch)
+            shares, pace = strategy.extended.pacing.base, strategy.extended.pacing.of(self.method)
+            is_known = batch.size and all(shares.rows(batch.size)) and savable(strategy).elastic_job is None
+            if batch.may_be_empty and is_known and (verdict.needs_static_shapes or not pace.is_followed):
+                return step_batches.with_static_rows(strategy, batch, pace.shares)
             return batch
 
         return self.capture(strategy, batch, parts_under)
@@ -233,7 +250,7 @@ class PredictStep(Step):
         run = self._capture(strategy, batch)
         outputs = extended.gather_replicas(run.outputs)
         if run.packing.updates:
-            self._commit(extended, run.packing, run.path.finish((), run.values, self._collective))
+            self._commit(extended, run.packing, self._sum(run))
         return tf.nest.pack_sequence_as(run.structure, outputs)
 
 

@@ -10,6 +10,7 @@ import tensorflow as tf
 from tfdist_ext._src.base import compat
 from tfdist_ext._src.data.replicas import replica_values
 from tfdist_ext._src.step.inputs import batches
+from tfdist_ext._src.step.inputs.shares import Shares
 
 
 class ReplicaBatches(NamedTuple):
@@ -43,7 +44,8 @@ def as_replica_batches(strategy: tf.distribute.Strategy, data: Any) -> ReplicaBa
         if tf.executing_eagerly():
             return ReplicaBatches(data, rows, may_be_empty)
         # Workers that read their own input are assumed to have equal batches.
-        size = None if may_be_empty else sum(filter(None, fixed)) * extended.num_workers
+        is_even = not may_be_empty and extended.pacing.base.is_even
+        size = sum(filter(None, fixed)) * extended.num_workers if is_even else None
         return ReplicaBatches(data, rows, may_be_empty, extended.static_batch_size or size)
     if any(isinstance(leaf, compat.DistributedValues) for leaf in tf.nest.flatten(data)):
         num_replicas = strategy.num_replicas_in_sync
@@ -52,11 +54,8 @@ def as_replica_batches(strategy: tf.distribute.Strategy, data: Any) -> ReplicaBa
     data = keras.tree.map_structure(as_tensor, data)
     known = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, _without_none(data)))
     size = None if tf.executing_eagerly() else known
-    if (active := extended.replicas_for_single_batch()) is not None:
-        known = None
-    parts, rows = batches.split_over_replicas(
-        _without_none(data), extended.local_replica_ids, strategy.num_replicas_in_sync, known, active
-    )
+    shares = extended.shares_of_single_batch()
+    parts, rows = batches.split_over_replicas(_without_none(data), extended.local_replica_ids, shares, known)
     parts = [_with_none(data, part) for part in parts]
     # Every worker was given the whole batch: was it the same?
     digest = batches.digest(_without_none(data)) if extended.num_workers > 1 else None
@@ -64,8 +63,7 @@ def as_replica_batches(strategy: tf.distribute.Strategy, data: Any) -> ReplicaBa
         lambda *values: None if values[0] is None else replica_values.PerReplicaBatch(values, rows, digest),
         *parts,
     )
-    empty = known is None or known < strategy.num_replicas_in_sync
-    return ReplicaBatches(data, rows, empty, size)
+    return ReplicaBatches(data, rows, known is None or not all(shares.rows(known)), size)
 
 
 def spec_of_rows(value):
@@ -79,17 +77,19 @@ def spec_of_rows(value):
     return batches.with_unknown_rows(spec)
 
 
-def with_static_rows(strategy: tf.distribute.Strategy, batch: ReplicaBatches) -> ReplicaBatches:
+def with_static_rows(
+    strategy: tf.distribute.Strategy, batch: ReplicaBatches, shares: Shares
+) -> ReplicaBatches:
     """Restores the static sizes of the local parts, which input of unknown length loses."""
-    quotient, remainder = divmod(batch.size or 0, strategy.num_replicas_in_sync)
-    if not quotient:
+    rows = shares.rows(batch.size or 0)
+    if not all(rows):
         return batch
 
     def restored(value: Any) -> Any:
         if value is None or not isinstance(value.values[0], tf.Tensor):
             return value
         parts = [
-            tf.ensure_shape(part, [quotient + (index < remainder), *part.shape[1:]])
+            tf.ensure_shape(part, [rows[index], *part.shape[1:]])
             for part, index in zip(value.values, strategy.extended.local_replica_ids, strict=True)
         ]
         return replica_values.PerReplicaBatch(parts, value.rows, value.digest)

@@ -50,6 +50,8 @@ class StepClock:
         # Begin and end of each call, and what its graph returned of its times.
         self._calls: list[tuple[float, float, Sequence[tf.Tensor]]] = []
         self._fetched: Sequence[tf.Tensor] = ()
+        # This worker's share in each call, unless the strategy's are always even.
+        self._shares: list[float] = []
         # For each call that traced its step: when it was called, and when tracing ended.
         self._traces: list[step_times.Interval] = []
         self._steps_of: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
@@ -87,7 +89,7 @@ class StepClock:
 
     def timed(self, function: Callable[[Any], Any], model) -> Callable[[Any], Any]:
         """Returns Keras' train function of a model, which notes when it is called."""
-        is_met = False
+        is_met, pacing = False, self._extended.pacing
 
         def call(iterator):
             nonlocal is_met
@@ -105,6 +107,8 @@ class StepClock:
                 self._traces.append((began, self._traced_at))
             # A step that was traced first did not wait for its batch all that time.
             self._calls.append((max(began, self._traced_at), ended, self._fetched))
+            if pacing.request.may_be_uneven:
+                self._shares.append(pacing.own_share)
             # By the clock all workers look at the same time: they wait for whoever does, and should not take turns.
             if (
                 ended // _READ_EVERY_SECONDS != self._read_at // _READ_EVERY_SECONDS
@@ -124,6 +128,7 @@ class StepClock:
         """
         calls, links = self._calls, self._extended.take_link_times()
         traces, self._traces = self._traces, []
+        shares, self._shares = self._shares, []
         self._calls, self._read_at = [], time.time()
         if not calls:
             return
@@ -142,6 +147,9 @@ class StepClock:
             began, startup = step_times.without_startup(began, marks, traces)
             self._links.add_steps(len(began), float(np.sum(ended - began)))
             fields = step_times.divided(began, ended, marks, links)
+            if any(share != 1 for share in shares):
+                of_call = np.searchsorted([call[1] for call in calls], (began + ended) / 2)
+                fields["shares"] = np.take(shares, of_call, mode="clip")
             events.emit(
                 "steps_timed", task=self._extended.task_name, first=first, began=began, ended=ended,
                 startup_seconds=startup, **fields,

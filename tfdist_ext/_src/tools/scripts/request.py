@@ -31,6 +31,7 @@ class Request:
         shard_optimizer: See `MultiWorkerMirroredStrategy`.
         shard_weights: Likewise; with parameter servers, large variables are divided among them.
         shard_tables: See `MultiWorkerMirroredStrategy` and `ParameterServerStrategy`.
+        shares: See `MultiWorkerMirroredStrategy`.
         match_single_device: See `MultiWorkerMirroredStrategy`.
         update_policy: That of parameter servers, or None for their default.
         takes_turns: Whether workers run the script's own code one after another.
@@ -47,6 +48,7 @@ class Request:
     shard_optimizer: bool
     shard_weights: bool
     shard_tables: bool
+    shares: str | tuple[int, ...] | None = None
     match_single_device: bool
     update_policy: Policy | None
     takes_turns: bool
@@ -63,6 +65,7 @@ class Request:
             "--shard-optimizer": self.shard_optimizer,
             "--shard-weights": self.shard_weights,
             "--shard-tables": self.shard_tables,
+            "--shares": ",".join(map(str, self.shares)) if isinstance(self.shares, tuple) else self.shares,
             "--no-match-single-device": not self.match_single_device,
             "--no-turns": not self.takes_turns,
             "--seed": self.is_seed_given and str(self.seed),

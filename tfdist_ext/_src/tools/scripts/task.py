@@ -85,6 +85,7 @@ class Task:
             shard_optimizer=request.shard_optimizer,
             shard_weights=request.shard_weights,
             shard_tables=request.shard_tables,
+            shares=request.shares,
             match_single_device=request.match_single_device,
             variable_partitioner=partitioner,
         )

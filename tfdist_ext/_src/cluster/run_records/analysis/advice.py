@@ -79,6 +79,7 @@ def _for_straggler(run: Run, one: Straggler) -> Advice:
         if one.factor < _MOST_TIMES
         else ", and the others did not"
     )
+    times += " per example" * (one.share < 1 and one.factor < _MOST_TIMES) + " at times" * one.is_intermittent
     until = "on" if one.is_persistent else f"to {_clock(one.until)}"
     cost = f"which cost {one.lost_seconds:.1f} s, {one.lost_share:.0%} of that time"
     return Advice(
@@ -103,6 +104,8 @@ def _remedy(run: Run, one: Straggler) -> str:
         if remedies.is_on_one_host(run):
             return remedies.for_slow_worker(run)
         return "Check for other traffic on its network link, or replace the machine."
+    if one.share < 1:
+        return f"It got {one.share:.0%} of an even share. {remedies.for_slow_worker(run)}"
     if run.kind == "steps":
         helps = (
             "ParameterServerStrategy with `Synchronous(num_backup_workers=1)` continues without the slowest"

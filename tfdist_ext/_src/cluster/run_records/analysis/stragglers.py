@@ -2,7 +2,8 @@
 
 A worker is compared with the median of the others, in what it does itself: where it waits for somebody it is not slow.
 The run is cut into stretches of equal length. A worker is late in one of them if it needs more than `LATE` times as
-long as the others; it is a straggler if there is a time in which it was late nearly always, too long for chance.
+long as the others; it is a straggler if there is a time in which it was late nearly always, too long for chance, or
+if it was much later at times. The time of input and computation is scaled to an even share of the batch.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Iterator, Sequence, Set
 from tfdist_ext._src.cluster.run_records.analysis import slow_links
 from tfdist_ext._src.cluster.run_records.analysis.run import OWN_PHASES, Run
 from tfdist_ext._src.cluster.run_records.analysis.straggler import Straggler
-from tfdist_ext._src.cluster.run_records.recording.windows import Record
+from tfdist_ext._src.cluster.run_records.recording.windows import Record, share_of
 
 LATE = 1.1
 _MOST_STRETCHES = 40
@@ -30,6 +31,9 @@ _LATE_SHARE = 0.8
 _SHORTEST = 0.2
 # By how many standard errors its times must differ: parts of a run are many, and one of them is late by chance.
 _STANDARD_ERRORS = 5.0
+# A worker that is slow only at times must take so many times as long, in this fraction of the run.
+_MUCH_LATER, _SHORTEST_AT_TIMES = 1.5, 0.1
+_PER_EXAMPLE = ("input", "compute")
 _STRETCHES_PER_WINDOW = 10
 _FEWEST_RECORDS = 3
 
@@ -133,6 +137,7 @@ def _current_straggler(
         is_persistent=True,
         lost_seconds=lost_share * sum(one.ended - one.began for one in chosen),
         lost_share=lost_share,
+        share=share_of(run.windows[task][-1]),
     )
 
 
@@ -163,6 +168,16 @@ class _Stretch:
     seconds: dict[str, dict[str, float]]
     counts: dict[str, int]
     idle: Sequence[dict[str, float]] = ()
+    shares: dict[str, float] = dataclasses.field(default_factory=dict)
+
+    def delay(self, task: str) -> float:
+        """Returns how much longer a step took than the others need for an even share."""
+        actual = (
+            sum(value * (self.shares[one] if phase in _PER_EXAMPLE else 1) for phase, value in phases.items())
+            for one, phases in self.seconds.items()
+            if one == task or self.shares[task] < 1
+        )
+        return max(actual) - self.others(task)
 
     def busy(self, task: str) -> float:
         return sum(self.seconds[task].values())
@@ -186,7 +201,8 @@ def _stretches(run: Run) -> list[_Stretch]:
             continue  # Between epochs, or somebody was not there.
         counts = {task: sum(r["count"] for r in some) for task, some in records.items()}
         seconds = {task: _means(run.kind, some) for task, some in records.items()}
-        found.append(_Stretch(begin, end, seconds, counts))
+        shares = {task: statistics.median(map(share_of, some)) for task, some in records.items()}
+        found.append(_Stretch(begin, end, seconds, counts, shares=shares))
     return found
 
 
@@ -200,7 +216,10 @@ def _own_step(kind: str, record: Record) -> dict[str, float]:
     A push that is sent while its worker computes the next one keeps that one from nothing, but all others from the
     update: it is the network's too.
     """
-    seconds = {phase: record["seconds"][phase] for phase in OWN_PHASES[kind]}
+    seconds = {
+        phase: record["seconds"][phase] / (share_of(record) if phase in _PER_EXAMPLE else 1)
+        for phase in OWN_PHASES[kind]
+    }
     if "between" in record:
         seconds["between"] = record["between"]
     if kind == "pushes":
@@ -214,23 +233,36 @@ def _means(kind: str, records: Sequence[Record]) -> dict[str, float]:
     return {phase: statistics.median(step[phase] for step in steps) for phase in steps[0]}
 
 
-def _straggler(run: Run, task: str, stretches: Sequence[_Stretch]) -> Straggler | None:
+def _slow_period(run: Run, task: str, stretches: Sequence[_Stretch]) -> Sequence[_Stretch]:
+    """Returns the longest period in which a worker was slow, or nothing."""
     late = [one.busy(task) > LATE * one.others(task) for one in stretches]
     first, last = longest_late(late)
     chosen = stretches[first:last]
-    if len(chosen) < max(_FEWEST_STRETCHES / 2, _SHORTEST * len(stretches)):
-        return None
-    if sum(late[first:last]) < _LATE_SHARE * len(chosen):
-        return None
-    if not _differs(run, task, chosen[0].began, chosen[-1].ended):
+    is_long = len(chosen) >= max(_FEWEST_STRETCHES / 2, _SHORTEST * len(stretches))
+    is_late = is_long and sum(late[first:last]) >= _LATE_SHARE * len(chosen)
+    return chosen if is_late and _differs(run, task, [(chosen[0].began, chosen[-1].ended)]) else []
+
+
+def _slow_times(run: Run, task: str, stretches: Sequence[_Stretch]) -> Sequence[_Stretch]:
+    """Returns the stretches in which a worker was much slower than the others, if these are many."""
+    chosen = [one for one in stretches if one.busy(task) > _MUCH_LATER * one.others(task)]
+    is_often = len(chosen) >= max(_FEWEST_STRETCHES / 2, _SHORTEST_AT_TIMES * len(stretches))
+    return chosen if is_often and _differs(run, task, [(one.began, one.ended) for one in chosen]) else []
+
+
+def _straggler(run: Run, task: str, stretches: Sequence[_Stretch]) -> Straggler | None:
+    period = _slow_period(run, task, stretches)
+    chosen = period or _slow_times(run, task, stretches)
+    if not chosen:
         return None
     excess = {
         phase: statistics.median(one.seconds[task][phase] - one.others(task, phase) for one in chosen)
         for phase in chosen[0].seconds[task]
     }
     phase = max(excess, key=lambda name: excess[name])
-    lost = sum((one.busy(task) - one.others(task)) * one.counts[task] for one in chosen)
-    duration = sum(one.ended - one.began for one in chosen)
+    lost = sum(one.delay(task) * one.counts[task] for one in chosen)
+    since, until = chosen[0].began, chosen[-1].ended
+    duration = sum(one.ended - one.began for one in stretches if since <= one.began < until)
     if lost < _LEAST_COST * duration:
         return None
     own = statistics.median(one.seconds[task][phase] for one in chosen)
@@ -239,21 +271,23 @@ def _straggler(run: Run, task: str, stretches: Sequence[_Stretch]) -> Straggler 
         task=task,
         phase=phase,
         factor=own / others if others > 0 else float("inf"),
-        since=chosen[0].began,
-        until=chosen[-1].ended,
-        is_persistent=last == len(stretches),
+        since=since,
+        until=until,
+        is_persistent=bool(period) and period[-1] is stretches[-1],
         lost_seconds=lost,
         lost_share=lost / duration,
+        is_intermittent=not period,
+        share=statistics.median(one.shares[task] for one in chosen),
     )
 
 
-def _differs(run: Run, task: str, begin: float, end: float) -> bool:
+def _differs(run: Run, task: str, periods: Sequence[tuple[float, float]]) -> bool:
     """Returns whether the records of a worker are longer than those of the others by more than chance makes them."""
     of_task: list[float] = []
     of_others: list[float] = []
     for other, records in run.windows.items():
         values = of_task if other == task else of_others
-        for record in _within(records, begin, end):
+        for record in (one for period in periods for one in _within(records, *period)):
             values.append(math.log(max(sum(_own_step(run.kind, record).values()), 1e-9)))
     if min(len(of_task), len(of_others)) < 2:
         return False

@@ -20,6 +20,11 @@ AFTERWARDS = {"steps": (), "pushes": ("queue", "held", "apply")}
 _MOST_PENDING = 10_000
 
 
+def share_of(record: Record) -> float:
+    """Returns a worker's share of the batches of a record, as a multiple of an even one."""
+    return float(record.get("share", 1.0))
+
+
 class Windows:
     """Adds up what events say of steps and pushes.
 
@@ -86,10 +91,16 @@ class Windows:
         )
         seconds = {name: np.asarray(values).tolist() for name, values in fields["seconds"].items()}
         startup = np.asarray(fields.get("startup_seconds", [0.0] * len(began))).tolist()
+        shares = np.asarray(fields.get("shares", [1.0] * len(began))).tolist()
         start = 0
         while start < len(began):
             end = start + 1
-            while end < len(began) and not startup[end] and ended[end] - began[start] <= self._every_seconds:
+            while (
+                end < len(began)
+                and not startup[end]
+                and shares[end] == shares[start]
+                and ended[end] - began[start] <= self._every_seconds
+            ):
                 end += 1
             sample = {name: values[end - 1] for name, values in seconds.items()}
             yield {
@@ -99,6 +110,7 @@ class Windows:
                 "seconds": {name: sum(values[start:end]) for name, values in seconds.items()},
                 "hidden_seconds": sum(hidden[start:end]),
                 **({"startup_seconds": startup[start]} if startup[start] else {}),
+                **({"share": shares[start]} if shares[start] != 1 else {}),
                 "sample": {"began": began[end - 1], "ended": ended[end - 1], "seconds": sample},
             }  # fmt: skip
             start = end

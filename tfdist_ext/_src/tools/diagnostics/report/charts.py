@@ -146,11 +146,10 @@ def histogram(counts: Mapping[str, int]) -> str:
     return _plot(shapes, x, y, "8rem")
 
 
-def worker_counts(counts: Sequence[tuple[float, int]], seconds: float) -> str:
-    """Returns a step chart of (time, number of workers) points for a run of `seconds`."""
-    x = Axis("time since the first step (s)", 0.0, max(seconds, *(at for at, _ in counts)))
-    y = Axis("workers", 0, max(count for _, count in counts), is_integer=True)
-    steps = "".join(f"H{10 * x.percent(at):.1f}V{100 - y.percent(count):.1f}" for at, count in counts)
+def levels(points: Sequence[tuple[float, float]], seconds: float, y: Axis) -> str:
+    """Returns a step chart of (time, value) points for a run of `seconds`."""
+    x = Axis("time since the first step (s)", 0.0, max(seconds, *(at for at, _ in points)))
+    steps = "".join(f"H{10 * x.percent(at):.1f}V{100 - y.percent(value):.1f}" for at, value in points)
     line = f'<path d="M0 100{steps}H1000" fill="none" stroke="{COLOURS["compute"]}" stroke-width="2"/>'
     return _plot([line], x, y, "8rem")
 

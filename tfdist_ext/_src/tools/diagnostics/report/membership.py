@@ -43,7 +43,8 @@ def section(summary: Mapping[str, Any]) -> str:
     if not rows:
         return ""
     counts = [(max(0.0, one["at"]), len(one["members"])) for one in summary["membership"]]
-    chart = charts.worker_counts(counts, summary["seconds"]) if counts else ""
+    y = charts.Axis("workers", 0, max((count for _, count in counts), default=0), is_integer=True)
+    chart = charts.levels(counts, summary["seconds"], y) if counts else ""
     return chart + table(("time", "change"), rows, num_text=2)
 
 

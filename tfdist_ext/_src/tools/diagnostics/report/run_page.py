@@ -9,7 +9,7 @@ from typing import Any
 from tfdist_ext._src.base import html_page
 from tfdist_ext._src.base.html_page import bullets, table, text
 from tfdist_ext._src.base.plain_text import size
-from tfdist_ext._src.tools.diagnostics.report import charts, hosts, membership, tables
+from tfdist_ext._src.tools.diagnostics.report import charts, hosts, membership, shares, tables
 
 # In the order in which they are drawn.
 _LANE = ("wait", "input", "pull", "compute", "communication", "push", "apply", "other", "between")
@@ -277,6 +277,7 @@ _SECTIONS: Sequence[tuple[str, Any]] = (
     ("Loss", _loss),
     ("Step time by phase", _split),
     ("Step time over the run", _over_time),
+    ("Shares of the batch", shares.section),
     ("Hosts and links", hosts.section),
     ("Workers over the run", membership.section),
     ("Staleness", _ages),

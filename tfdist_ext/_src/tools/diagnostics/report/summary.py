@@ -20,7 +20,7 @@ from tfdist_ext._src.cluster.run_records.analysis.scaling import OneDevice, rows
 from tfdist_ext._src.cluster.run_records.analysis.split import split_of
 from tfdist_ext._src.cluster.run_records.analysis.stragglers import stragglers
 from tfdist_ext._src.cluster.run_records.recording.windows import Record
-from tfdist_ext._src.tools.diagnostics.report import hosts, membership, tables
+from tfdist_ext._src.tools.diagnostics.report import hosts, membership, shares, tables
 
 _MOST_POINTS = 200
 FAILURES = (
@@ -88,6 +88,7 @@ def summary_of(
             for r in run.of_kind(*FAILURES)
         ],
         **membership.summary_of(run),
+        "shares": shares.summary_of(run),
         "hosts": hosts.summary_of(run),
         "tables": tables.summary_of(run),
         "warnings": [r["text"] for r in run.of_kind("epoch_covers_more", "rows_overlap")],

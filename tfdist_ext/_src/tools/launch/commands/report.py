@@ -14,7 +14,7 @@ from tfdist_ext._src.cluster.run_records.analysis.run import Run
 from tfdist_ext._src.cluster.run_records.analysis.scaling import OneDevice
 from tfdist_ext._src.cluster.run_records.analysis.trace import trace
 from tfdist_ext._src.cluster.run_records.recording.files import read_records
-from tfdist_ext._src.tools.diagnostics.report import comparison, hosts, membership, run_page, tables
+from tfdist_ext._src.tools.diagnostics.report import comparison, hosts, membership, run_page, shares, tables
 from tfdist_ext._src.tools.diagnostics.report.summary import summary_of
 
 _EPILOG = """\
@@ -79,7 +79,7 @@ def write(
     (folder / "report.json").write_text(_json(summary), encoding="utf-8")
     (folder / "trace.json").write_text(_json(trace(run)), encoding="utf-8")
     lines = [run_page.headline(summary), *(f"- {one['text']}" for one in summary["advice"])]
-    lines += hosts.lines(summary) + membership.lines(summary) + tables.lines(summary)
+    lines += shares.lines(summary) + hosts.lines(summary) + membership.lines(summary) + tables.lines(summary)
     if summary["cost"] is not None:
         lines.append(f"Cost: {run_page.cost_text(summary['cost'])}")
     return "\n".join([*lines, f"Report: {folder / 'report.html'}", ""])

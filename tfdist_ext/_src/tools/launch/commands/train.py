@@ -22,6 +22,7 @@ from tfdist_ext._src.cluster.host import gpu_hardware
 from tfdist_ext._src.cluster.host.tpu_chips import check_one_process, find_tpu, hide_tpu
 from tfdist_ext._src.cluster.lifecycle import elastic_launch, task_exit
 from tfdist_ext._src.cluster.specification import ClusterSpecification
+from tfdist_ext._src.synchronous.pacing import request as share_requests
 from tfdist_ext._src.tools.launch.checks import installation
 from tfdist_ext._src.tools.launch.commands import run, train_flags
 from tfdist_ext._src.tools.launch.commands.defaults import given
@@ -126,7 +127,7 @@ def _start_tasks(
         parser.error("--evaluator needs a script that creates its strategy; see docs/guides/evaluator.md")
     _check(parser, arguments, script, has_servers=arguments.ps > 0)
     shapes_job = arguments.chief or arguments.elastic or arguments.settings or arguments.mpi
-    needs_workers = shapes_job or _shards(arguments)
+    needs_workers = shapes_job or _shards(arguments) or isinstance(arguments.shares, tuple)
     has_hosts = ssh_request.has_hosts(arguments)
     # One process uses all accelerators of a host.
     prefers_one = script.is_for_one_process or gpu_hardware.expects_gpu() or find_tpu()[0] is not None
@@ -148,6 +149,12 @@ def _start_tasks(
             f"`{min(script.strategies)}`, which uses one process. Remove the strategy to train on several workers"
         )
         arguments.workers = 1
+    if (
+        isinstance(arguments.shares, tuple)
+        and given(arguments.workers) is None
+        and not (has_hosts or shapes_job)
+    ):
+        arguments.workers = len(arguments.shares)
     command = [*_TASK, f"--drawn-seed={secrets.randbelow(2**31)}", *argv]
     variables = {} if _has_hash_seed() else {_HASH_SEED: "0"}
     can_restart = arguments.max_restarts > 0 or arguments.elastic or arguments.ps
@@ -190,6 +197,10 @@ def _check(
             f"{script.path} creates its own strategy (`{min(script.strategies)}`). Pass the sharding options "
             "and the update policy to that strategy instead of using flags"
         )
+    if arguments.shares and script.strategies:
+        parser.error(f"{script.path} creates its own strategy. Pass `shares` to it instead of using --shares")
+    if arguments.shares and has_servers:
+        parser.error("--shares applies only to synchronous jobs; remove it or --ps")
     if arguments.update_policy and not has_servers:
         parser.error("--update-policy applies only to parameter server jobs; add --ps, or remove the flag")
     if arguments.shard_optimizer and has_servers:
@@ -215,6 +226,10 @@ def _run_task(parser: argparse.ArgumentParser, arguments: argparse.Namespace, sc
             check_one_process(cluster, for_cpus=_FOR_CPUS, for_pods=_FOR_PODS)
             _check_for_tpu(parser, arguments, script, [*_SHARD_FLAGS, "--update-policy", "--elastic"])
         _check(parser, arguments, script, has_servers=cluster.has_parameter_servers)
+        try:
+            share_requests.checked(arguments.shares, cluster.world_size)
+        except ValueError as error:
+            parser.error(str(error))
         if cluster.task.type == "evaluator" and not script.strategies:
             say(f"the evaluator has nothing to do, because {script.path} creates no strategy")
             return 0
@@ -256,6 +271,7 @@ def _request(arguments: argparse.Namespace, cluster: ClusterSpecification) -> Re
         shard_optimizer=arguments.shard_optimizer,
         shard_weights=arguments.shard_weights,
         shard_tables=arguments.shard_tables,
+        shares=arguments.shares,
         match_single_device=not arguments.no_match_single_device,
         update_policy=arguments.update_policy,
         takes_turns=not arguments.no_turns,

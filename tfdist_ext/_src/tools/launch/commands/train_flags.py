@@ -11,6 +11,7 @@ from tfdist_ext._src.parameter_server.update_policies.policies import (
     BoundedStaleness,
     Synchronous,
 )
+from tfdist_ext._src.synchronous.pacing import request as share_requests
 from tfdist_ext._src.tools.scripts.request import Policy
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
@@ -55,6 +56,12 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         "--shard-tables",
         action="store_true",
         help="shard embedding tables of 1 MiB or more by rows across the workers or parameter servers",
+    )
+    add(
+        "--shares",
+        type=shares,
+        help="how synchronous workers divide each batch: auto (by their speed; the default for CPUs on several "
+        "hosts), even, or a weight for each worker, such as 3,3,1",
     )
     add(
         "--update-policy",
@@ -107,6 +114,15 @@ def interval(text: str) -> tuple[int | None, float | None]:
     raise argparse.ArgumentTypeError(
         f"must be a positive number of steps, or a time such as 90s, 10m or 1h; received {text!r}"
     )
+
+
+def shares(text: str) -> str | tuple[int, ...] | None:
+    """Parses the value of `--shares`."""
+    is_list = re.fullmatch(r" *[0-9]{1,9}( *, *[0-9]{1,9})* *", text)
+    try:
+        return share_requests.checked(list(map(int, text.split(","))) if is_list else text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def update_policy(text: str) -> Policy:

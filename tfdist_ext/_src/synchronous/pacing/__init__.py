@@ -1,0 +1,1 @@
+"""Divides batches among synchronous workers by their speed."""
