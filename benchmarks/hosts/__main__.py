@@ -12,7 +12,7 @@ import argparse
 import copy
 from collections.abc import Callable, Sequence
 
-from benchmarks.hosts import network, simulation, start, stragglers, sums, training
+from benchmarks.hosts import network, simulation, start, stragglers, sums, training, uneven
 from tests.support import ssh_lab
 from tfdist_ext.testing import lab
 
@@ -26,6 +26,7 @@ _PARTS: dict[str, tuple[Callable[[argparse.Namespace], None], str]] = {
     "copy": (training.compare_second_copy, "2"),
     "simulation": (simulation.compare_with_simulation, "6"),
     "stragglers": (stragglers.compare_policies, "6"),
+    "uneven": (uneven.compare_on_uneven_hosts, "4"),
     "start": (start.measure, "2 32"),
 }
 
@@ -51,7 +52,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--plot", help="a file for the scaling efficiency of the part `training`")
     arguments = parser.parse_args(argv)
-    needs_delay = set(arguments.parts) - {"simulation", "start", "stragglers"} and any(
+    needs_delay = set(arguments.parts) - {"simulation", "start", "stragglers", "uneven"} and any(
         link.delay_ms for link in arguments.links
     )
     if reason := lab.why_not() or (needs_delay and network.why_no_delay()):

@@ -104,3 +104,11 @@ def test_a_pusher_is_compared_with_workers_that_have_finished_their_share(second
     found = find_straggler(RULE, records + pushes("worker:2", seconds, end=7), has_spare=True)
     assert (found and found.task) == expected
     assert find_straggler(RULE, records + pushes("worker:2", seconds, end=4), has_spare=True) is None
+
+
+def test_a_slow_worker_with_a_small_share_is_replaced_only_by_a_spare():
+    records = [
+        one | {"share": 0.3 if one["task"] == "worker:2" else 1.35} for one in steps(3, lambda time: 0.04)
+    ]
+    assert find_straggler(RULE, records, has_spare=True).factor == pytest.approx(4.5)
+    assert find_straggler(RULE, records, has_spare=False) is None

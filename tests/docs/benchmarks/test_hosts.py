@@ -5,7 +5,7 @@ import re
 import pytest
 
 from benchmarks.hosts import __main__ as hosts
-from benchmarks.hosts import network
+from benchmarks.hosts import network, uneven_workload
 from tests.support import ssh_lab
 
 pytestmark = [
@@ -61,3 +61,12 @@ def test_a_second_copy_of_replicated_state_sends_no_variables(capsys):
 def test_the_defaults_are_compared_on_each_workload(capsys):
     rows = rows_of(capsys, "--parts defaults --links 1000")
     assert len({row[2] for row in rows}) == 4 and all(float(row[-1]) > 0 for row in rows)
+
+
+def test_uneven_hosts_train_the_same_model(capsys):
+    hosts.main(["--parts", "uneven", "--rounds", "1"])
+    said = capsys.readouterr().out
+    assert re.findall(r"^\| ([a-z ]+) \| \d+ \| \d+ \|", said, re.MULTILINE) == list(
+        uneven_workload.SLOWDOWNS
+    )
+    assert float(re.search(r"the loss is ([\d.]+) times", said)[1]) == pytest.approx(1, abs=1e-5)

@@ -21,6 +21,7 @@ import tensorflow as tf
 import tfdist_ext
 from tfdist_ext import checkpoint, events
 from tfdist_ext._src.collectives.elastic import membership
+from tfdist_ext._src.synchronous.pacing.pacing import Pace
 
 EXAMPLES, BATCH_SIZE = 103, 10
 STEPS_PER_EPOCH = 11
@@ -364,7 +365,7 @@ def main(directory):
         tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], logical)
     if run.settings.get("seeded", True):
         keras.utils.set_random_seed(5)
-    watched = ("membership_changed", "worker_evicted", "checkpoint_committed")
+    watched = ("membership_changed", "worker_evicted", "checkpoint_committed", "shares_changed")
     events.subscribe(lambda name, fields: name in watched and run.note(name, **fields))
     if options := run.settings.get("elastic"):
         membership.START_GRACE_SECONDS = run.settings.get("start_grace_seconds", 120)
@@ -380,6 +381,11 @@ def main(directory):
     if "strategy" in run.settings:
         run.note(
             "strategy", backend=run.strategy.extended.backend, devices=run.strategy.extended.worker_devices
+        )
+    if slowdowns := run.settings.get("slowdowns"):
+        report, factor = Pace.report, slowdowns[run.strategy.extended.worker_index]
+        Pace.report = lambda pace, _, count, *args, **kwargs: report(
+            pace, factor * count, count, *args, **kwargs
         )
     try:
         result = globals()[run.settings["program"]](run)

@@ -43,6 +43,26 @@ def test_the_chief_is_killed_and_joins_again(tmp_path, reference, epochs):
 
 
 @pytest.mark.full
+def test_shares_follow_the_speed_of_the_present_workers(tmp_path, reference):
+    uneven = {
+        "strategy": {"shares": "auto"},
+        "slowdowns": [1, 1, 4],
+        "faults": {"worker:1 step 16": "SIGKILL"},
+    }
+    with Workers(tmp_path, 3, **STANDARD, elastic={"min_workers": 2}, **uneven) as workers:
+        workers.close_gate(30).start()
+        assert workers.wait(1) == -signal.SIGKILL
+        workers.until_members(0, 2)
+        workers.start(1).until_members(0, 1, 2)
+        results = workers.results(0, 1, 2)
+    for result in results:
+        assert_close(result, reference(**STANDARD))
+        assert_each_example_once(result)
+    changes = [note["examples"] for note in workers.notes("shares_changed", 0)]
+    assert changes == [[5, 4, 1], [8, 0, 2], [5, 4, 1]]
+
+
+@pytest.mark.full
 def test_a_spare_replaces_a_worker_and_an_unused_one_exits(tmp_path, reference):
     elastic = {"min_workers": 2, "max_workers": 2}
     with Workers(tmp_path, 4, **STANDARD, elastic=elastic, faults={"worker:1 epoch 2": "SIGKILL"}) as workers:

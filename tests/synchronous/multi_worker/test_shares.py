@@ -76,25 +76,31 @@ class StaticReshape(keras.layers.Layer):
         return shape
 
 
+class Centered(keras.layers.Layer):
+    def call(self, x):
+        context = tf.distribute.get_replica_context()
+        return x - tf.reduce_mean(context.all_gather(x, 0) if tf.distribute.has_strategy() else x, 0)
+
+    def compute_output_shape(self, shape):
+        return shape
+
+
 LAYERS = {
+    "gathering": lambda: [Centered()],
     "plain": lambda: [],
     "stateful": lambda: [keras.layers.BatchNormalization(), keras.layers.Dropout(0.3, seed=2), Bend()],
     "static": lambda: [StaticReshape()],
 }
 
 
-@contextlib.contextmanager
-def in_float64():
+def new_model(strategy, layers="plain", declared=None, **compiled):
     keras.config.set_floatx("float64")
     keras.config.set_dtype_policy("float64")
-    yield
-
-
-def new_model(strategy, layers="plain", **compiled):
     keras.utils.set_random_seed(11)
     with oracle.scope_of(strategy):
         hidden = [keras.layers.Dense(4, "tanh"), *LAYERS[layers]()]
         model = keras.Sequential([keras.Input((3,)), *hidden, keras.layers.Dense(1)])
+        model = tfdist_ext.batch.reduction(declared)(model) if declared else model
         model.compile(keras.optimizers.SGD(0.05, momentum=0.5), "mse", metrics=["mae"], **compiled)
     return model
 
@@ -122,16 +128,15 @@ def run_loops(model, name):
 
 
 def train_with_random_shares(cases, distributed, options):
-    with in_float64():
-        elastic = tfdist_ext.Elastic(min_workers=NUM_WORKERS) if options.get("elastic") else None
-        strategy, results = (
-            make_strategy(distributed, **{"shares": "auto", **options, "elastic": elastic}),
-            [],
-        )
-        for seed, (name, layers, compiled) in enumerate(cases):
-            with random_shares(seed) as used:
-                results.append((run_loops(new_model(strategy, layers, **compiled), name), used))
-        return results
+    elastic = tfdist_ext.Elastic(min_workers=NUM_WORKERS) if options.get("elastic") else None
+    strategy, results = (
+        make_strategy(distributed, **{"shares": "auto", **options, "elastic": elastic}),
+        [],
+    )
+    for seed, (name, layers, compiled) in enumerate(cases):
+        with random_shares(seed) as used:
+            results.append((run_loops(new_model(strategy, layers, **compiled), name), used))
+    return results
 
 
 def assert_close(actual, expected, case):
@@ -178,8 +183,25 @@ def test_random_shares_equal_one_device(worker_pool, cases, options):
 
 
 @pytest.mark.full
-def test_a_step_that_needs_the_static_batch_size_keeps_even_shares(worker_pool):
-    assert compare(worker_pool, [("static", "static", {})], {}) == [[]]
+def test_steps_that_may_assume_equal_parts_keep_even_shares(worker_pool):
+    cases = [("static", "static", {}), ("static", "static", {"declared": "global"})]
+    assert compare(worker_pool, cases, {}) == [[], []]
+
+
+def train_gathering(shares):
+    with random_shares(0) as used:
+        try:
+            new_model(make_strategy(shares=shares), "gathering").fit(X, Y, BATCH, shuffle=False, verbose=0)
+        except ValueError as error:
+            return str(error)
+    return used
+
+
+@pytest.mark.full
+def test_a_step_with_its_own_collectives_gets_no_uneven_shares(worker_pool):
+    assert worker_pool.run(train_gathering, shares="auto", num_workers=NUM_WORKERS) == [[]] * NUM_WORKERS
+    for error in worker_pool.run(train_gathering, shares=(3, 1, 2), num_workers=NUM_WORKERS):
+        assert "could change the result" in error
 
 
 @pytest.mark.full
@@ -205,14 +227,13 @@ def train_and_resume(directory, shares):
             model.fit(state.dataset, epochs=2, shuffle=False, verbose=0, callbacks=[saving, *others])
         return model.get_weights()
 
-    with in_float64():
-        strategy = make_strategy(shares is not None, shares=shares)
-        whole = run("whole", 0)
-        if shares is None:
-            return whole
-        with pytest.raises(InterruptedError):
-            run("stopped", 1, Stop())
-        return whole, run("stopped", 2)
+    strategy = make_strategy(shares is not None, shares=shares)
+    whole = run("whole", 0)
+    if shares is None:
+        return whole
+    with pytest.raises(InterruptedError):
+        run("stopped", 1, Stop())
+    return whole, run("stopped", 2)
 
 
 @pytest.mark.full

@@ -19,6 +19,8 @@ def steps(
     during=(0.0, 1.0),
     noise=0.1,
     seed=0,
+    num_periods=1,
+    share=1.0,
 ):
     """Returns a synchronous run.
 
@@ -31,17 +33,23 @@ def steps(
         during: From which to which part of the run.
         noise: Standard deviation of the logarithm of each time.
         seed: Of the noise.
+        num_periods: How often `during` repeats, in as many parts of the run.
+        share: That of the slow worker while it is slow.
     """
-    chance, now = random.Random(seed), 1000.0
+    chance, now, shares = random.Random(seed), 1000.0, [[] for _ in range(num_workers)]
     told = [{"began": [], "ended": [], "seconds": {name: [] for name in STEP}} for _ in range(num_workers)]
     for number in range(num_steps):
-        is_slow = during[0] <= number / num_steps < during[1]
+        is_slow = during[0] <= num_periods * number / num_steps % 1 < during[1]
         times = []
         for worker in range(num_workers):
             seconds = {name: value * chance.lognormvariate(0.0, noise) for name, value in STEP.items()}
             if worker == slow and is_slow:
                 seconds[phase] *= factor
-            times.append(seconds)
+            own = share if worker == slow else (num_workers - share) / max(num_workers - 1, 1)
+            shares[worker].append(own if is_slow and share != 1 else 1.0)
+            times.append(
+                seconds | {name: seconds[name] * shares[worker][-1] for name in ("input", "compute")}
+            )
         # Everybody waits for the last one before it sums.
         ready = [one["input"] + one["compute"] for one in times]
         for worker, seconds in enumerate(times):
@@ -57,6 +65,7 @@ def steps(
             "task": f"worker:{worker}",
             "first": 1,
             "rows": [32] * num_steps,
+            "shares": shares[worker],
             "hidden_seconds": [0.0] * num_steps,
         }
         records += windows.heard("steps_timed", {**event, **fields})

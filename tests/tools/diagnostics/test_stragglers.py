@@ -12,6 +12,7 @@ from tfdist_ext._src.cluster.run_records.analysis.split import split_of
 from tfdist_ext._src.cluster.run_records.analysis.stragglers import stragglers
 from tfdist_ext._src.cluster.run_records.recording.listener import LISTENER
 from tfdist_ext._src.collectives.transport.arrivals import Arrivals
+from tfdist_ext._src.tools.diagnostics.report import shares
 from tfdist_ext._src.tools.diagnostics.report.summary import summary_of
 from tfdist_ext.diagnostics import find_stragglers
 
@@ -175,3 +176,28 @@ def test_a_slow_callback_is_not_mistaken_for_the_network():
     assert split.tasks["worker:1"].between_seconds == pytest.approx(0.1 * 59 / 60, rel=1e-3)
     (only,) = advice(delayed, split, [found])
     assert only.text.startswith("worker:1 ran callbacks")
+
+
+def test_a_worker_that_is_slow_at_times_is_named():
+    run = recorded.steps(slow=1, factor=4.0, during=(0.0, 0.1), num_periods=5)
+    (found,) = stragglers(run)
+    assert (found.task, found.is_intermittent, found.is_persistent) == ("worker:1", True, False)
+    assert found.lost_seconds == pytest.approx(100 * 3 * 0.02, rel=0.3)
+    assert "at times" in summary_of(run)["advice"][0]["text"]
+
+
+def test_a_worker_with_a_small_share_is_compared_per_example():
+    run = recorded.steps(slow=2, factor=3.0, share=3 / 7, noise=0.02)
+    (found,) = stragglers(run)
+    assert found.task == "worker:2" and found.factor == pytest.approx(3, rel=TOLERANCE)
+    # The others compute 9/7 of an even share.
+    assert found.lost_seconds == pytest.approx(1000 * 0.022 * 2 / 7, rel=TOLERANCE)
+    summary = summary_of(run)
+    assert shares.lines(summary) == [
+        "worker:2 had a smaller share in 100% of its steps, down to 43% of an even one."
+    ]
+    assert shares.section(summary).count("<svg") == 3 and not shares.section(summary_of(recorded.steps()))
+
+
+def test_a_large_share_makes_no_straggler():
+    assert stragglers(recorded.steps(slow=0, share=2.0)) == []

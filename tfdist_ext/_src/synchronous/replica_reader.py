@@ -17,7 +17,7 @@ from tfdist_ext._src.data.replicas import array_batches, local_passes, sharded_p
 from tfdist_ext._src.data.replicas.array_batches import ArrayBatches
 from tfdist_ext._src.data.replicas.distributed_dataset import SAVES_ITERATOR, DistributedDataset
 from tfdist_ext._src.data.replicas.divisions import LiveShares
-from tfdist_ext._src.step.keras import difference_causes
+from tfdist_ext._src.step.keras import difference_causes, known_code
 from tfdist_ext._src.step.loop import loop as loops
 from tfdist_ext._src.step.loop.epochs import Epochs, Execution, Reader
 from tfdist_ext._src.synchronous.generator_position import GeneratorPosition
@@ -73,10 +73,8 @@ class ReplicaReader(Reader):
             is_own = epochs.dataset is not (epochs.given if position is None else position.plain)
             if is_own or epochs.may_save_iterator:
                 epochs.dataset.fetch_to_device = not epochs.may_save_iterator
-            if epochs.shares is not None and (epochs.may_save_iterator or not is_own):
-                epochs.shares.keep_even(
-                    SAVES_ITERATOR if is_own else "the program has distributed the dataset"
-                )
+            if epochs.shares is not None and (reason := self._why_even(epochs, is_own)):
+                epochs.shares.keep_even(reason)
             if epochs.shares is not None and is_own:
                 epochs.dataset.follow(epochs.shares)
         if self._sharded is not None and epochs.steps_per_epoch and epochs.steps_per_epoch > 0:
@@ -87,6 +85,16 @@ class ReplicaReader(Reader):
             difference_causes.note_sharding(epochs.dataset.sharding.policy)
         if inspect.isgenerator(epochs.given) and extended.num_workers > 1 and not extended.regroups:
             self._generator = GeneratorPosition(epochs.data_adapter, extended.process_group)
+
+    def _why_even(self, epochs: Epochs, is_own: bool) -> str | None:
+        if not is_own:
+            return "the program has distributed the dataset"
+        if epochs.may_save_iterator:
+            return SAVES_ITERATOR
+        # Such a step learns the static batch size only from even parts.
+        loop, method = loops.current(), "train_step" if self._trains else "test_step"
+        is_whole = loop is not None and known_code.declared_reduction(loop.model, method) == "global"
+        return "one replica computes the whole batch" if is_whole else None
 
     def executions(self, epochs: Epochs) -> Iterator[Execution]:
         """See `Reader`."""

@@ -89,6 +89,7 @@ class Verdict:
         has_custom_terms: Whether a loss or a log has a term that no Keras loss reduced.
         gathers_explicitly: Whether the step calls `all_gather`.
         has_custom_exchanges: Whether it calls a collective, or normalizes a batch whose examples are not on axis 0.
+        may_assume_even_parts: Whether it calls a collective of the replica context, or that is unknown.
     """
 
     applications: list[Kind] = dataclasses.field(default_factory=list)
@@ -122,11 +123,17 @@ class Verdict:
     has_custom_terms: bool = False
     gathers_explicitly: bool = False
     has_custom_exchanges: bool = False
+    may_assume_even_parts: bool = False
 
     @property
     def needs_whole_batch(self) -> bool:
         """Whether one replica must compute the whole batch."""
         return self.coupling is not None
+
+    @property
+    def takes_any_size(self) -> bool:
+        """Whether the step is known to compute the same without a static batch size."""
+        return not (self.needs_static_shapes or self.is_inconclusive or self.declared)
 
     @property
     def communicates(self) -> bool:

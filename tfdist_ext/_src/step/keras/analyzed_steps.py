@@ -60,6 +60,9 @@ def verdict_of(
         verdict = _with_python_draws(strategy, model, verdict, python.drawn_at, gradients_only)
     if is_synchronous(strategy) and strategy.extended.groups.layout.pipeline == 1:
         verdict = parts.with_whole_batch_if_unplaced(verdict, traces, bool(model.jit_compile))
+    is_unseen = verdict.declared is not None and not traces
+    calls = (trace.collectives & {"all_gather", "all_reduce"} for trace in traces)
+    verdict.may_assume_even_parts = is_unseen or any(calls)
     places = (noise.place for trace in traces for noise in trace.noise.values())
     verdict.distorts_by_static_size = (
         compat.traces_static_batches(model) and "`RandomElasticTransform`" in places

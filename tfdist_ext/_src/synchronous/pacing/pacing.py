@@ -26,6 +26,9 @@ from tfdist_ext._src.synchronous.pacing.request import Request
 _T = TypeVar("_T")
 _TRAINING = "train_step"
 _SECONDS_PER_LINE = 60.0
+_OWN_COLLECTIVES = (
+    "the step calls `all_gather` or `all_reduce` itself or cannot be traced, and may assume equal parts"
+)
 
 
 class Pacing:
@@ -89,6 +92,14 @@ class Pacing:
     def among(self, workers: Collection[int]) -> Shares:
         """Returns the even or fixed shares of some workers."""
         return self._of_all.among(workers)
+
+    def check(self, verdict: Verdict) -> None:
+        """Raises `ValueError` for a step whose result could depend on the fixed shares."""
+        if self.request.weights and verdict.may_assume_even_parts and not verdict.needs_whole_batch:
+            raise ValueError(
+                f"`shares={self.request.weights}` could change the result, because {_OWN_COLLECTIVES}. Use the "
+                "functions of `tfdist_ext.batch` instead, or remove `shares`."
+            )
 
     def note_even(self, reason: str) -> None:
         """Reports once why batches are divided evenly."""
@@ -209,7 +220,5 @@ def obstacle_in(verdict: Verdict, has_static_rows: bool) -> str | None:
     if verdict.needs_whole_batch:
         return "one replica computes the whole batch"
     if has_static_rows:
-        return "the step uses the static batch size"
-    if verdict.has_custom_exchanges or verdict.gathers_explicitly or verdict.is_approximate:
-        return "the step combines the results of replicas in a way that may depend on their sizes"
-    return None
+        return "the step may use the static batch size"
+    return _OWN_COLLECTIVES if verdict.may_assume_even_parts else None

@@ -162,7 +162,7 @@ class Step(DistributedStep):
                 return gathered(verdict.needs_static_shapes)
             shares, pace = strategy.extended.pacing.base, strategy.extended.pacing.of(self.method)
             is_known = batch.size and all(shares.rows(batch.size)) and savable(strategy).elastic_job is None
-            if batch.may_be_empty and is_known and (verdict.needs_static_shapes or not pace.is_followed):
+            if batch.may_be_empty and is_known and not (verdict.takes_any_size and pace.is_followed):
                 return step_batches.with_static_rows(strategy, batch, pace.shares)
             return batch
 
@@ -184,6 +184,7 @@ class Step(DistributedStep):
             return ReplicaRun(self.model, step, self._optimizer, plan, parts_under(plan), streams)
 
         def capture(verdict: Verdict) -> ReplicaRun:
+            strategy.extended.pacing.check(verdict)
             self.plan, run = settle(self.plan.following(verdict), trace)
             return run
 

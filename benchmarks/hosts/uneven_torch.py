@@ -1,0 +1,65 @@
+"""One DDP worker of `benchmarks.hosts.uneven`. Its first arguments are a folder, and "even" or "fitted" batches."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import torch
+from torch import nn
+
+from benchmarks.hosts.uneven_workload import (
+    BACKWARD_SECONDS,
+    BATCH_SIZE,
+    DEPTH,
+    FORWARD_SECONDS,
+    SLOWDOWNS,
+    WIDTH,
+    Host,
+)
+from benchmarks.scaling.torch_task import join
+
+
+class _Work(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, x: torch.Tensor, host: Host) -> torch.Tensor:
+        context.host = host
+        host.compute(FORWARD_SECONDS, len(x))
+        return x.clone()
+
+    @staticmethod
+    def backward(context: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
+        context.host.compute(BACKWARD_SECONDS, len(gradient))
+        return gradient, None
+
+
+class _Block(nn.Linear):
+    def __init__(self, host: Host):
+        super().__init__(WIDTH, WIDTH)
+        self._host = host
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return _Work.apply(super().forward(x).tanh(), self._host)
+
+
+def measure(host: Host, is_fitted: bool) -> None:
+    """Trains a new model. A fitted batch is the best fixed one for the host."""
+    speeds = [1 / slowdown if is_fitted else 1 for slowdown in SLOWDOWNS[host.condition]]
+    x = torch.rand(round(BATCH_SIZE * speeds[host.index] / sum(speeds)), WIDTH)
+    blocks = nn.Sequential(*(_Block(host) for _ in range(DEPTH)))
+    model = nn.parallel.DistributedDataParallel(blocks, bucket_cap_mb=1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    for _ in range(host.num_steps):
+        optimizer.zero_grad()
+        (nn.functional.mse_loss(model(x), x) * len(x) * len(speeds) / BATCH_SIZE).backward()
+        optimizer.step()
+        host.step_ended()
+    host.report()
+
+
+if __name__ == "__main__":
+    folder, batches, *conditions = sys.argv[1:]
+    torch.set_num_threads(1)
+    join(f"{folder}/{batches}")
+    for condition in conditions:
+        measure(Host(condition), batches == "fitted")
