@@ -9,13 +9,12 @@ import pytest
 import tensorflow as tf
 
 from tests.layers.collection import wide_program
-from tests.support.tiers import short
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.full]
 
 
 @pytest.mark.usefixtures("float64")
-@pytest.mark.parametrize("raw_every", short([0], [0, 1, 7]))
+@pytest.mark.parametrize("raw_every", [0, 1, 7])
 def test_kill_and_resume(raw_every, tmp_path, preloaded_python):
     def run(workers, kill_at):
         launcher = [sys.executable, "-m", "tfdist_ext", "run", "--workers", workers, "--"]

@@ -261,7 +261,13 @@ def train_with_times(slow_steps, cached=False):
         if name.startswith("shares_"):
             found.append(fields.get("examples") or fields["reason"])
 
-    data = examples().repeat(10).map(lambda x, y: (tf.strings.to_number(tf.strings.as_string(x)), y))
+    data = (
+        examples()
+        .repeat(10)
+        .map(
+            lambda x, y: (tf.strings.to_number(tf.strings.regex_replace(tf.strings.as_string(x), " ", "")), y)
+        )
+    )
     data = (data.cache() if cached else data).batch(21)
     tfdist_ext.events.subscribe(listen)
     try:
