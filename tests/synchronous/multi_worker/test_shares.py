@@ -160,6 +160,7 @@ FEW = [("preprocessed", "stateful", {})]
 MANY = [
     *((name, "plain", {}) for name in INPUTS),
     ("static", "stateful", {}),
+    ("static", "plain", {"declared": "mean"}),
     ("arrays", "stateful", {"jit_compile": True}),
     ("preprocessed", "plain", {"steps_per_execution": 2}),
     ("arrays", "stateful", {"run_eagerly": True}),
@@ -184,8 +185,8 @@ def test_random_shares_equal_one_device(worker_pool, cases, options):
 
 @pytest.mark.full
 def test_steps_that_may_assume_equal_parts_keep_even_shares(worker_pool):
-    cases = [("static", "static", {}), ("static", "static", {"declared": "global"})]
-    assert compare(worker_pool, cases, {}) == [[], []]
+    cases = [("static", "static", {"declared": one}) for one in (None, "global", "mean")]
+    assert compare(worker_pool, cases, {}) == [[]] * 3
 
 
 def train_gathering(shares):

@@ -90,6 +90,7 @@ class Verdict:
         gathers_explicitly: Whether the step calls `all_gather`.
         has_custom_exchanges: Whether it calls a collective, or normalizes a batch whose examples are not on axis 0.
         may_assume_even_parts: Whether it calls a collective of the replica context, or that is unknown.
+        may_use_static_size: Whether nothing has shown that a declared step works without a static batch size.
     """
 
     applications: list[Kind] = dataclasses.field(default_factory=list)
@@ -124,6 +125,7 @@ class Verdict:
     gathers_explicitly: bool = False
     has_custom_exchanges: bool = False
     may_assume_even_parts: bool = False
+    may_use_static_size: bool = False
 
     @property
     def needs_whole_batch(self) -> bool:
@@ -133,7 +135,7 @@ class Verdict:
     @property
     def takes_any_size(self) -> bool:
         """Whether the step is known to compute the same without a static batch size."""
-        return not (self.needs_static_shapes or self.is_inconclusive or self.declared)
+        return not (self.needs_static_shapes or self.is_inconclusive or self.may_use_static_size)
 
     @property
     def communicates(self) -> bool:

@@ -16,7 +16,7 @@ from tfdist_ext._src.base.contracts import savable
 from tfdist_ext._src.cluster import environment
 from tfdist_ext._src.data.replicas import replica_values
 from tfdist_ext._src.step import replica_state
-from tfdist_ext._src.step.analysis import planning
+from tfdist_ext._src.step.analysis import planning, source_lines
 from tfdist_ext._src.step.analysis.verdict import Kind, Verdict
 from tfdist_ext._src.step.check import check
 from tfdist_ext._src.step.inputs import batches
@@ -76,9 +76,21 @@ class Planner:
         may_split = (
             self._strategy.extended.groups.layout.workers_per_copy == 1 and self._method != "predict_step"
         )
-        return previewed or analyzed_steps.verdict_of(
+        verdict = previewed or analyzed_steps.verdict_of(
             self._strategy, self._model, self._method, specs, batch_size=size, may_split=may_split
         )
+        if verdict.declared and size is not None and not tf.executing_eagerly():
+            # Two more traces are worth their time only if the size of the parts can change.
+            measures = self._strategy.extended.pacing.request.measures
+            verdict.may_use_static_size = not (measures and self._ignores_static_size(specs, size))
+        return verdict
+
+    def _ignores_static_size(self, specs: Any, size: int) -> bool:
+        dynamic, static = (
+            analyzed_steps.graph_of(self._strategy, self._model, self._method, specs, one)
+            for one in (None, size)
+        )
+        return dynamic is not None and static is not None and source_lines.takes_same_path(dynamic, static)
 
     def run(self, batch: ReplicaBatches, capture: Callable[[Verdict], Any]) -> Any:
         """Returns the result of `capture` under the verdict that fits the step. That result has a `plan`."""
