@@ -161,6 +161,10 @@ class Balancer:
         if proposed == self.shares:
             return
         new_rows = self._rows(proposed)
+        if len(window) == 2:
+            # Speeds change in the middle of a step, so the older one only has to confirm who is slow.
+            window = np.where(new_rows > rows, np.minimum(window, typical), window)
+            longest = window.max(axis=1)
         gains = np.sort(
             1 - (window * (self._loads(new_rows, self._fixed_cost) / loads)).max(axis=1) / longest
         )
