@@ -10,6 +10,7 @@ import tensorflow as tf
 
 import tfdist_ext
 from tfdist_ext import events
+from tfdist_ext._src.synchronous.pacing.request import Request
 from tfdist_ext._src.synchronous.steps import step_clock
 from tfdist_ext._src.synchronous.steps.step_times import LinkTimes
 
@@ -37,7 +38,7 @@ class Model:
 def clock_of_gpus():
     extended = types.SimpleNamespace(
         worker_devices=("/job:localhost/device:GPU:0",), num_workers=1, task_name="worker:0",
-        timed_group=None, take_link_times=LinkTimes,
+        timed_group=None, take_link_times=LinkTimes, pacing=types.SimpleNamespace(request=Request()),
     )  # fmt: skip
     return step_clock.StepClock(extended)
 

@@ -49,6 +49,7 @@ from tfdist_ext._src.synchronous.consistency.participant import Consistency
 from tfdist_ext._src.synchronous.gradients import applying
 from tfdist_ext._src.synchronous.inference import function as inference
 from tfdist_ext._src.synchronous.metric_variable import MetricVariable
+from tfdist_ext._src.synchronous.pacing.pacing import Pace
 from tfdist_ext._src.synchronous.pipeline import support as pipeline
 from tfdist_ext._src.synchronous.pipeline.step import PipelineStep
 from tfdist_ext._src.synchronous.progress import LeaderProgress
@@ -275,7 +276,10 @@ class _OnReplicas(ReadingParticipant):
     def __init__(self, loop: Loop):
         self._loop = loop
         self._strategy: Any = loop.strategy
-        self._pace = self._strategy.extended.pacing.of(_METHODS[loop.kind.removesuffix("_on_batch")])
+
+    @property
+    def _pace(self) -> Pace:
+        return self._strategy.extended.pacing.of(_METHODS[self._loop.kind.removesuffix("_on_batch")])
 
     def new_reader(self) -> ReplicaReader:
         # `fit` sets up its callbacks after its training data, and before its validation data.

@@ -94,7 +94,7 @@ class Meter:
             zeros = np.zeros(length, dtype.as_numpy_dtype)
             self._sums[dtype] = self._extended.make_own_variable(zeros, "worker_seconds", HOST)
 
-        def measure(began: np.ndarray, rows: np.ndarray) -> np.ndarray:
+        def measure(began: float, rows: np.ndarray) -> np.ndarray:
             seconds = time.time() - began - self._host.seconds_waited_since(began) + self._tail_seconds
             report = describe(float(seconds), int(rows[own::count].sum()), not next(runs))
             self._pending = self._sums[dtype], int(rows.sum())

@@ -22,7 +22,7 @@ def checked(given: Given, num_workers: int | None = None) -> str | tuple[int, ..
         return given
     weights = given if isinstance(given, (list, tuple)) else ()
     if not weights or not all(
-        isinstance(one, numbers.Integral) and 1 <= one <= _LARGEST_WEIGHT for one in weights
+        isinstance(one, numbers.Integral) and 1 <= int(one) <= _LARGEST_WEIGHT for one in weights
     ):
         raise ValueError(
             f'`shares` must be "{AUTO}", "{EVEN}", or an integer from 1 to {_LARGEST_WEIGHT} for each worker, such as '

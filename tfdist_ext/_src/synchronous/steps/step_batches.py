@@ -55,8 +55,8 @@ def as_replica_batches(strategy: tf.distribute.Strategy, data: Any) -> ReplicaBa
     known = batches.static_num_rows(tf.nest.map_structure(tf.type_spec_from_value, _without_none(data)))
     size = None if tf.executing_eagerly() else known
     shares = extended.shares_of_single_batch()
-    parts, rows = batches.split_over_replicas(_without_none(data), extended.local_replica_ids, shares, known)
-    parts = [_with_none(data, part) for part in parts]
+    own, rows = batches.split_over_replicas(_without_none(data), extended.local_replica_ids, shares, known)
+    parts = [_with_none(data, part) for part in own]
     # Every worker was given the whole batch: was it the same?
     digest = batches.digest(_without_none(data)) if extended.num_workers > 1 else None
     data = keras.tree.map_structure(
