@@ -18,6 +18,7 @@ from tests.support.tiers import short
 from tests.synchronous.mirrored.oracle import scope_of
 from tests.synchronous.multi_worker.agreement import assert_identical, logged, make_strategy
 from tfdist_ext._src.base import compat
+from tfdist_ext._src.step.inputs.shares import Shares
 from tfdist_ext._src.synchronous.inference import rounds, sources
 from tfdist_ext.errors import ConfigurationMismatchError, PeerLostError
 from tfdist_ext.testing import start_processes
@@ -371,9 +372,8 @@ def test_predictions_are_held_once(worker_pool):
 
 def test_equal_bytes_in_another_shape_are_different_examples():
     def digest(shape):
-        source = sources.WholeBatchSource(
-            types.SimpleNamespace(local_replica_ids=(0,), num_workers=2), 1, 4, 1
-        )
+        extended = types.SimpleNamespace(local_replica_ids=(0,), num_workers=2)
+        source = sources.WholeBatchSource(extended, types.SimpleNamespace(shares=Shares.even(2)), 1, 4, 1)
         source.read(iter(tf.data.Dataset.from_tensors(tf.ones(shape))), 0)
         return source.digests
 
