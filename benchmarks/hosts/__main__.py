@@ -27,8 +27,10 @@ _PARTS: dict[str, tuple[Callable[[argparse.Namespace], None], str]] = {
     "simulation": (simulation.compare_with_simulation, "6"),
     "stragglers": (stragglers.compare_policies, "6"),
     "uneven": (uneven.compare_on_uneven_hosts, "4"),
+    "uneven-compute": (uneven.compare_with_computation, "2"),
     "start": (start.measure, "2 32"),
 }
+_WITHOUT_LINKS = {"simulation", "start", "stragglers", "uneven", "uneven-compute"}
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -52,9 +54,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--plot", help="a file for the scaling efficiency of the part `training`")
     arguments = parser.parse_args(argv)
-    needs_delay = set(arguments.parts) - {"simulation", "start", "stragglers", "uneven"} and any(
-        link.delay_ms for link in arguments.links
-    )
+    needs_delay = set(arguments.parts) - _WITHOUT_LINKS and any(link.delay_ms for link in arguments.links)
     if reason := lab.why_not() or (needs_delay and network.why_no_delay()):
         parser.error(reason)
     if reason := "start" in arguments.parts and ssh_lab.why_not():

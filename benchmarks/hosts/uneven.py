@@ -5,11 +5,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
+import os
 import pathlib
 import secrets
+import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from benchmarks.hosts import uneven_workload as workload
 from benchmarks.hosts.uneven_workload import MOVING, SLOWDOWNS
@@ -18,9 +20,11 @@ from tfdist_ext.testing import lab
 
 _SCRIPT = str(pathlib.Path(__file__).with_name("uneven_script.py"))
 _TRAIN = (sys.executable, "-m", "tfdist_ext", "train")
-_MEGABITS, _STEPS_PER_ROUND = 1000, 12
+_COMPUTE_SCRIPT = str(pathlib.Path(__file__).with_name("uneven_compute_script.py"))
+_MEGABITS, _STEPS_PER_ROUND, _COMPUTE_STEPS_PER_ROUND = 1000, 12, 90
 _OURS, _EVEN, _DDP = "tfdist_ext", "`--shares even`", "DDP"
 _FITTED, _WITHOUT = "DDP, best fixed batches", "without the slowest host"
+_KERAS = "Keras on PyTorch"
 
 _Results = dict[str, dict[str, float]]
 
@@ -31,6 +35,7 @@ def _run(
     conditions: Sequence[str],
     steps: int,
     ports: Iterator[int],
+    prefix: Callable[[int], list[str]] = lambda index: [],
 ) -> _Results:
     """Returns the result of a contestant under each condition."""
     port = next(ports)
@@ -45,7 +50,13 @@ def _run(
             Task(
                 stack,
                 host.command(
-                    ["env", f"PYTHONPATH={pathlib.Path(_SCRIPT).parents[2]}", *command, *conditions]
+                    [
+                        "env",
+                        f"PYTHONPATH={pathlib.Path(_SCRIPT).parents[2]}",
+                        *prefix(index),
+                        *command,
+                        *conditions,
+                    ]
                 ),
                 {"cluster": cluster, "task": {"type": "worker", "index": rank}},
                 {**shared, "BENCHMARK_HOST": str(index)},
@@ -83,7 +94,9 @@ def compare_on_uneven_hosts(options: argparse.Namespace) -> None:
             ddp = [options.torch_python, "-m", "benchmarks.hosts.uneven_torch", folder]
             results[_DDP] = _run(hosts, [*ddp, "even"], conditions, steps, ports)
             results[_FITTED] = _run(hosts, [*ddp, "fitted"], steady, steps, ports)
-    others = [name for name in (_DDP, _FITTED, _EVEN, _WITHOUT) if name in results]
+            keras = ["KERAS_BACKEND=torch", *ddp, "keras"]
+            results[_KERAS] = _run(hosts, keras, conditions, steps, ports)
+    others = [name for name in (_DDP, _KERAS, _FITTED, _EVEN, _WITHOUT) if name in results]
     print(f"| hosts | limit | {' | '.join([_OURS, *others])} |\n" + "|---" * (3 + len(others)) + "|")
     for condition in conditions:
         ours = results[_OURS][condition]["seconds"]
@@ -93,3 +106,33 @@ def compare_on_uneven_hosts(options: argparse.Namespace) -> None:
         print(f"| {condition} | {' | '.join(cells)} |")
     ratio = results[_OURS][steady[0]]["loss"] / results[_EVEN][steady[0]]["loss"]
     print(f"\nWith one slow host, the loss is {ratio:.7f} times that under even shares.")
+
+
+def _on_core(index: int) -> list[str]:
+    cores = sorted(os.sched_getaffinity(0))
+    return ["taskset", "-c", str(cores[index % len(cores)])]
+
+
+def compare_with_computation(options: argparse.Namespace) -> None:
+    """Prints a row for each model, on two hosts with a core each. Busy loops take two thirds of a slow host's."""
+    print(
+        "| model | hosts | step, ms | with even shares (ratio) | whole run, ratio | changes |\n"
+        + "|---" * 6
+        + "|"
+    )
+    script, ports = [_COMPUTE_SCRIPT, str(_COMPUTE_STEPS_PER_ROUND * options.rounds)], itertools.count(2222)
+    for name, condition in itertools.product(("convolutional", "transformer"), ("equal", "one slow")):
+        with lab.Lab(2) as network, contextlib.ExitStack() as stack:
+            for _ in range(0 if condition == "equal" else 2):
+                busy = subprocess.Popen([*_on_core(1), "sh", "-c", "while :; do :; done"])
+                stack.callback(stack.enter_context(busy).kill)
+            hosts = dict(enumerate(network.hosts))
+            ours, even = (
+                _run(hosts, [*_TRAIN, *flags, *script], [name], 0, ports, _on_core)[name]
+                for flags in ([], ["--shares", "even"])
+            )
+        cells = f"{1e3 * even['seconds']:.0f} ({even['seconds'] / ours['seconds']:.2f}) | {even['total'] / ours['total']:.2f}"
+        print(
+            f"| {name} | {condition} | {1e3 * ours['seconds']:.0f} | {cells} | {ours['changes']} |",
+            flush=True,
+        )

@@ -1,4 +1,4 @@
-"""One DDP worker of `benchmarks.hosts.uneven`. Its first arguments are a folder, and "even" or "fitted" batches."""
+"""One DDP worker of `benchmarks.hosts.uneven`. Its first arguments are a folder, and "even", "fitted" or "keras"."""
 
 from __future__ import annotations
 
@@ -57,9 +57,35 @@ def measure(host: Host, is_fitted: bool) -> None:
     host.report()
 
 
+def measure_keras(host: Host) -> None:
+    """Trains the model with Keras, which wraps it in DDP as it does under `torchrun`."""
+    import keras
+
+    class Work(keras.Layer):
+        def compute_output_shape(self, shape: Any) -> Any:
+            return shape
+
+        def call(self, x: torch.Tensor) -> torch.Tensor:
+            return _Work.apply(x, host)
+
+    layers = [layer for _ in range(DEPTH) for layer in (keras.layers.Dense(WIDTH, "tanh"), Work())]
+    model = keras.Sequential([keras.Input((WIDTH,)), *layers])
+    model.compile(keras.optimizers.SGD(0.05), "mse")
+    size = BATCH_SIZE // len(SLOWDOWNS[host.condition])
+    x = torch.rand(size * host.num_steps, WIDTH)
+    callback = keras.callbacks.LambdaCallback(on_train_batch_end=lambda batch, logs: host.step_ended())
+    model.fit(x, x, size, shuffle=False, verbose=0, callbacks=[callback])
+    if model.ddp_model is None:
+        raise RuntimeError("This release of Keras does not use DDP.")
+    host.report()
+
+
 if __name__ == "__main__":
     folder, batches, *conditions = sys.argv[1:]
     torch.set_num_threads(1)
     join(f"{folder}/{batches}")
     for condition in conditions:
-        measure(Host(condition), batches == "fitted")
+        if batches == "keras":
+            measure_keras(Host(condition))
+        else:
+            measure(Host(condition), batches == "fitted")
