@@ -22,6 +22,8 @@ _SCRIPT = str(pathlib.Path(__file__).with_name("uneven_script.py"))
 _TRAIN = (sys.executable, "-m", "tfdist_ext", "train")
 _COMPUTE_SCRIPT = str(pathlib.Path(__file__).with_name("uneven_compute_script.py"))
 _MEGABITS, _STEPS_PER_ROUND, _COMPUTE_STEPS_PER_ROUND = 1000, 12, 90
+# A run includes starting and compiling on a third of a core.
+_DEADLINE_SECONDS = 1200
 _OURS, _EVEN, _DDP = "tfdist_ext", "`--shares even`", "DDP"
 _FITTED, _WITHOUT = "DDP, best fixed batches", "without the slowest host"
 _KERAS = "Keras on PyTorch"
@@ -63,6 +65,7 @@ def _run(
             )
             for rank, (index, host) in enumerate(hosts.items())
         ]
+        leader.deadline_seconds = _DEADLINE_SECONDS
         return {condition: leader.result() for condition in conditions}
 
 

@@ -33,6 +33,8 @@ def command(cores: Sequence[int], name: str, kind: str, *arguments: str) -> list
 class Task:
     """A process that ends with `stack`, with an optional `TF_CONFIG` and other variables."""
 
+    deadline_seconds = _DEADLINE_SECONDS
+
     def __init__(
         self,
         stack: contextlib.ExitStack,
@@ -77,7 +79,7 @@ class Task:
     def result(self) -> dict[str, float]:
         """Returns the measurements per step of the next round, or raises `RuntimeError`."""
         with contextlib.suppress(queue.Empty):
-            if result := self._results.get(timeout=_DEADLINE_SECONDS):
+            if result := self._results.get(timeout=self.deadline_seconds):
                 return result
         self._log.seek(0)
         raise RuntimeError(
