@@ -18,7 +18,7 @@ from tfdist_ext._src.synchronous import same_input
 from tfdist_ext._src.synchronous.inference.local_step import LocalStep
 from tfdist_ext._src.synchronous.inference.results import Results
 from tfdist_ext._src.synchronous.inference.sources import Source
-from tfdist_ext._src.synchronous.pacing.meter import Report
+from tfdist_ext._src.synchronous.pacing.meter import NUM_FLAGS, Report
 
 # Bounds the pauses of the progress bar, and how late a lost worker is noticed.
 ROUND_SECONDS = 0.5
@@ -27,7 +27,7 @@ _ROUND_BYTES = 8 << 20
 _GROWTH = 16
 # The record of a worker whose input has failed. All others propose a positive size.
 _NUM_FIELDS = 5
-_FAILED = (0,) * (_NUM_FIELDS + len(Report._fields))
+_FAILED = (0,) * (_NUM_FIELDS + 1 + NUM_FLAGS)
 
 
 @dataclasses.dataclass

@@ -14,6 +14,9 @@ import tensorflow as tf
 from tfdist_ext._src.base import compat, graph_times
 from tfdist_ext._src.collectives.host_ops import HOST, HostCollectives
 
+# The fields of a `Report` after its seconds.
+NUM_FLAGS = 3
+
 
 class Report(NamedTuple):
     """What a worker tells about a step. In the sum over all workers, `seconds` has an entry for each.
@@ -89,7 +92,7 @@ class Meter:
             describe: Takes the measured time, the worker's number of examples, and whether this is the first run.
         """
         dtype, count, own = values[-1][0].dtype, self._extended.num_workers, self._extended.worker_index
-        length, runs = count + len(Report._fields) - 1, itertools.count(tf.executing_eagerly())
+        length, runs = count + NUM_FLAGS, itertools.count(tf.executing_eagerly())
         if dtype not in self._sums:
             zeros = np.zeros(length, dtype.as_numpy_dtype)
             self._sums[dtype] = self._extended.make_own_variable(zeros, "worker_seconds", HOST)
