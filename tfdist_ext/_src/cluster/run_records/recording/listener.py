@@ -26,7 +26,8 @@ TOLD = (
     "checkpoint_begun checkpoint_committed checkpoint_failed checkpoint_not_stored checkpoint_passed_over "
     "checkpoint_restored epoch_covers_more epoch_ended link_timed rows_overlap strategy_made worker_lost "
     "step_planned worker_overdue worker_returned pipeline_timed membership_changed worker_evicted "
-    "updates_planned updates_timed table_counted fit_described fit_ended traffic_timed shares_kept_even"
+    "updates_planned updates_timed table_counted fit_described fit_ended traffic_timed shares_changed "
+    "shares_kept_even"
 ).split()
 
 
