@@ -134,7 +134,8 @@ def compare_with_computation(options: argparse.Namespace) -> None:
                 _run(hosts, [*_TRAIN, *flags, *script], [name], 0, ports, _on_core)[name]
                 for flags in ([], ["--shares", "even"])
             )
-        cells = f"{1e3 * even['seconds']:.0f} ({even['seconds'] / ours['seconds']:.2f}) | {even['total'] / ours['total']:.2f}"
+        ratios = {key: even[key] / ours[key] for key in ("seconds", "total")}
+        cells = f"{1e3 * even['seconds']:.0f} ({ratios['seconds']:.2f}) | {ratios['total']:.2f}"
         print(
             f"| {name} | {condition} | {1e3 * ours['seconds']:.0f} | {cells} | {ours['changes']} |",
             flush=True,
