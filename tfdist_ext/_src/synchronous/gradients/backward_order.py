@@ -48,6 +48,7 @@ class InsertedSums:
         self._end = self._last_of(op for op in ancestors if op.type.startswith(_EXPENSIVE))
         self._scheduled: set[tf.Operation] = set()
         self._previous: tf.Operation | None = None
+        self._gate: tf.Operation | None = None
 
     def position_of(self, gradient: tf.Tensor) -> int:
         """Returns where the backward pass produces a gradient, ignoring casts and masks that follow the whole pass."""
@@ -61,6 +62,9 @@ class InsertedSums:
         compat.run_independently(handle.op)
         for op in earlier if self._previous is None else (self._previous, *earlier):
             compat.run_after(handle.op, op)
+        # The backward pass continues while this sum copies its gradients, but stays within one sum of them.
+        with tf.control_dependencies([*gradients, *filter(None, [self._previous])]):
+            self._gate = tf.no_op()
         self._previous = handle.op
         return handle
 
@@ -77,7 +81,7 @@ class InsertedSums:
         passed: list[tf.Operation] = []
         while roots:
             added, roots = _add_ancestors(self._scheduled, roots), []
-            _delay(added, self._previous)
+            _delay(added, self._gate)
             position = max(position, self._last_of(op for op in added if op.op_def.is_stateful))
             while self._stateful and self._positions[self._stateful[0]] <= position:
                 roots.append(self._stateful.popleft())
