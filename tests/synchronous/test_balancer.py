@@ -69,6 +69,18 @@ def test_a_worker_that_recovers_gets_an_even_share_again(num_workers, fixed):
     assert 0 < history[29][0] < 10 and set(history[60:]) == {(32,) * num_workers}
 
 
+def test_after_a_jump_one_step_moves_the_shares_until_a_false_alarm():
+    slow = {**dict.fromkeys(range(10, 20), 0), **dict.fromkeys(range(20, 60), 1)}
+
+    def slowness(step):
+        return [4 if one == slow.get(step) or (one == 2 and step in (30, 45)) else 1 for one in range(4)]
+
+    history = simulate(slowness, 60)
+    assert history[11][0] == 32 and history[12][0] < 12
+    assert history[20][1] > 32 and history[21][1] < 12
+    assert history[31][2] < 16 and set(history[32:]) == {history[30]}
+
+
 def test_a_compilation_is_started_only_once_waiting_has_cost_as_much():
     brief = simulate(lambda step: (1, 3) if 5 < step < 12 else (1, 1), 100, compile_seconds=10)
     lasting = simulate(lambda step: (1, 3), 300, noise=0.05, compile_seconds=10)

@@ -3,6 +3,7 @@
 A worker's time is modelled as its slowness times the sum of its examples and a fixed cost. After each step, the latest
 2, 4, 8, ... steps are examined. The newer half of such a window proposes the shares with the shortest slowest worker,
 and they are adopted if three quarters of the whole window would have gained enough. Short windows need large gains.
+Once a worker's speed has jumped, a single step is examined too, until one of them proves to be a false alarm.
 
 Every worker applies this rule to the same times, so it uses only arithmetic that is the same on all processors.
 """
@@ -75,6 +76,7 @@ class Balancer:
         self.slowness = [1.0] * len(shares.weights)
         self._fixed_cost, self._compile_seconds, self._noise = 0.0, 0.0, _FIRST_NOISE
         self._compiled: set[tuple[int, ...]] = set()
+        self._shortest_window = 2
         self.start_from(shares)
 
     def start_from(self, shares: Shares) -> None:
@@ -82,6 +84,8 @@ class Balancer:
         self.shares, self._count, self._size, self._num_unmeasured = shares, 0, 0, 0
         # The rows and the times before the latest change, until they have been compared with those after it.
         self._before: tuple[np.ndarray, np.ndarray] | None = None
+        # The shares to return to, unless the next step confirms a change that was based on a single one.
+        self._fallback: Shares | None = None
 
     def observe(self, step: Timing) -> Shares:
         """Takes the times of a step, and returns the shares for the next one."""
@@ -93,19 +97,36 @@ class Balancer:
             self.start_from(self.shares.evened())
         if min(seconds) <= 0:
             return self.shares
+        self._size = max(self._size, step.batch_size)
+        if self._takes_back(np.array(seconds)):
+            return self.shares
         if self._count == len(self._seconds):
             self._seconds[:_LONGEST_WINDOW], self._count = self._seconds[_LONGEST_WINDOW:], _LONGEST_WINDOW
         if self._count:
             self._note_noise(seconds, self._seconds[self._count - 1].tolist())
         self._seconds[self._count] = seconds
-        self._count, self._size = self._count + 1, max(self._size, step.batch_size)
+        self._count += 1
         if self._before is not None and self._count == _FIT_STEPS:
             self._fit_fixed_cost(*self._before)
         length = 2
         while length <= min(self._count, _LONGEST_WINDOW) and self._count % (length // 2) == 0:
             self._examine(self._seconds[self._count - length : self._count], step.compiles)
             length *= 2
+        if self._shortest_window == 1 and self._count and not step.compiles:
+            self._examine(self._seconds[self._count - 1 : self._count], compiles=False)
         return self.shares
+
+    def _takes_back(self, seconds: np.ndarray) -> bool:
+        """Returns to the fallback if it would have been faster in a step, and returns whether it did."""
+        fallback, self._fallback = self._fallback, None
+        if fallback is None:
+            return False
+        then, now = (self._loads(self._rows(shares), self._fixed_cost) for shares in (fallback, self.shares))
+        if (seconds * then / now).max() > seconds.max():
+            return False
+        self._shortest_window = 2
+        self.start_from(fallback)
+        return True
 
     def _has_compiled(self, step: Timing) -> bool:
         """Returns whether the times of a step include work that later steps of its size will not have."""
@@ -175,8 +196,11 @@ class Balancer:
         grows = proposed.is_even or (is_small & (new_rows >= _RECOVERY_GROWTH * rows)).any()
         is_affordable = _LEAST_GAIN * duration >= cost
         if pays or (may_recover and grows and is_affordable and gains[len(gains) // 2] >= 0):
+            if len(window) == 2 < self._count:
+                self._shortest_window = 1
+            fallback = self.shares if len(window) == 1 else None
             self.start_from(proposed)
-            self._before = rows, typical
+            self._before, self._fallback = (rows, typical), fallback
             for worker, value in zip(self._workers, (slowness / slowness.min()).tolist(), strict=True):
                 self.slowness[worker] = value
 
