@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Literal
 
 import tensorflow as tf
@@ -138,17 +138,14 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
         if start_timeout_seconds is None:
             start_timeout_seconds = environment.start_timeout_seconds(default=120.0)
         cluster = resolve_workers(cluster_resolver, request.named == backends.MPI, start_timeout_seconds)
-        layout = _checked_layout(layout, shard_optimizer, shard_weights, cluster.world_size, compression)
-        if shard_tables and layout.workers_per_copy > 1:
-            raise ValueError(
-                f"Argument `shard_tables` is unsupported with {layout}. Remove it; under tensor parallelism, use "
-                "`VocabularyParallelEmbedding`."
-            )
+        layout = _checked_layout(
+            layout, shard_optimizer, shard_weights, shard_tables, cluster.world_size, compression
+        )
         shares = share_requests.checked(shares, cluster.world_size)
         take_own_gpus()
         let_memory_grow()
-        if cluster.world_size > 1 and (cpus.num_cpus() == 1 or environment.variable(cpus.INTRA_OP) == "1"):
-            compat.stop_idle_threads_from_spinning()  # They would take the only CPU from the thread that has work.
+        if cluster.world_size > 1 and (cpus.num_cpus() <= 2 or environment.variable(cpus.INTRA_OP) == "1"):
+            compat.stop_idle_threads_from_spinning()  # They would take the CPUs from the threads that have work.
         is_of_mpirun, has_gpus = (
             mpirun.job_of(cluster) is not None,
             bool(tf.config.get_visible_devices("GPU")),
@@ -186,18 +183,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             },
         )
         if elastic is None and cluster.world_size > 1:
-            if backend == backends.TENSORFLOW:
-                tensorflow_collectives.TensorFlowCollectivesExtended.check_usable(cluster)
-            elif backend == backends.MPI:
-                mpi_session.check_usable()
-            decision = worker_gpus.agree(
-                process_groups.join(cluster, fallback, options).group, backend, request
-            )
-            if backend != fallback:
-                backend = backend if decision.uses_tensorflow else fallback
-                if backend != backends.RING:
-                    protect(backend)
-            if backend == backends.TENSORFLOW and not decision.allows_nccl:
+            backend, allows_nccl = _agreed_backend(backend, fallback, request, cluster, options, protect)
+            if backend == backends.TENSORFLOW and not allows_nccl:
                 communication_options = _without_nccl(communication_options)
         compared = {
             "layout": str(layout),
@@ -237,24 +224,8 @@ class MultiWorkerMirroredStrategy(SynchronousStrategy, tf.distribute.MultiWorker
             extended.features = [TableSharding(extended.groups.world), *extended.features]
         extended.may_resize = may_resize
         extended.match_single_device = bool(match_single_device)
-        restarts_smaller = may_resize and elastic is None and isinstance(shares, tuple)
-        division = share_requests.decide(
-            shares,
-            num_workers=cluster.world_size,
-            num_hosts=extended.process_group.hosts.count if extended.process_group else 1,
-            unsupported={
-                "`layout`": layout.workers_per_copy > 1,
-                "elastic workers that restart, because their number changes": restarts_smaller,
-            },
-            unmeasured={"TensorFlow's collectives": backend == backends.TENSORFLOW},
-            inexact={"`match_single_device=False`": not match_single_device, "`compression`": compression},
-        )
-        hosts = [
-            Address.parse(cluster.address_of(task)).host
-            for task in cluster.training_tasks
-            if division.measures
-        ]
-        extended.pacing = Pacing(extended, division, hosts)
+        restarts_smaller = may_resize and elastic is None
+        extended.pacing = _pacing(extended, cluster, shares, backend, compression, restarts_smaller)
         tf.distribute.Strategy.__init__(self, extended)
         if cluster_resolver is None:
             self.note_that_it_was_made_alone()
@@ -297,6 +268,7 @@ def _checked_layout(
     layout: Layout | None,
     shard_optimizer: bool,
     shard_weights: bool,
+    shard_tables: bool,
     num_workers: int,
     compression: TopK | None,
 ) -> Layout:
@@ -313,7 +285,60 @@ def _checked_layout(
             f"Argument `shard_weights` is unsupported with {layout}, which divides the weights in another way. Remove "
             "`layout`, or pass `shard_optimizer=True` instead of `shard_weights`."
         )
-    return dataclasses.replace(layout, data=layout.num_copies(num_workers))
+    layout = dataclasses.replace(layout, data=layout.num_copies(num_workers))
+    if shard_tables and layout.workers_per_copy > 1:
+        raise ValueError(
+            f"Argument `shard_tables` is unsupported with {layout}. Remove it; under tensor parallelism, use "
+            "`VocabularyParallelEmbedding`."
+        )
+    return layout
+
+
+def _agreed_backend(
+    preferred: str,
+    fallback: str,
+    request: backends.Request,
+    cluster: ClusterSpecification,
+    options: process_groups.Options,
+    protect: Callable[[str], object],
+) -> tuple[str, bool]:
+    """Returns the backend that suits the GPUs of all workers, and whether it may use NCCL."""
+    if preferred == backends.TENSORFLOW:
+        tensorflow_collectives.TensorFlowCollectivesExtended.check_usable(cluster)
+    elif preferred == backends.MPI:
+        mpi_session.check_usable()
+    decision = worker_gpus.agree(process_groups.join(cluster, fallback, options).group, preferred, request)
+    backend = preferred if decision.uses_tensorflow else fallback
+    if preferred != fallback and backend != backends.RING:
+        protect(backend)
+    return backend, decision.allows_nccl
+
+
+def _pacing(
+    extended: MultiWorkerExtended,
+    cluster: ClusterSpecification,
+    shares: str | tuple[int, ...] | None,
+    backend: str,
+    compression: TopK | None,
+    restarts_smaller: bool,
+) -> Pacing:
+    request = share_requests.decide(
+        shares,
+        num_workers=cluster.world_size,
+        num_hosts=extended.process_group.hosts.count if extended.process_group else 1,
+        unsupported={
+            "`layout`": extended.groups.layout.workers_per_copy > 1,
+            "elastic workers that restart, because their number changes": restarts_smaller
+            and isinstance(shares, tuple),
+        },
+        unmeasured={"TensorFlow's collectives": backend == backends.TENSORFLOW},
+        inexact={
+            "`match_single_device=False`": not extended.match_single_device,
+            "`compression`": compression,
+        },
+    )
+    tasks = cluster.training_tasks if request.measures else ()
+    return Pacing(extended, request, [Address.parse(cluster.address_of(task)).host for task in tasks])
 
 
 def _join(

@@ -69,6 +69,18 @@ def declare_length(dataset: tf.data.Dataset, length: int) -> None:
     dataset_graphs.remembered(dataset, _LENGTH, lambda: length)
 
 
+def _static_size(dataset: tf.data.Dataset, local: tf.data.Dataset, extended: Any) -> int | None:
+    if not may_mix_batch_sizes(dataset):
+        return batches.static_num_rows(local.element_spec)
+    if messages.is_leader(extended.process_group):
+        messages.warn_once(
+            "This dataset combines batches of different sizes. If the components of a batch differ in size, one "
+            "replica computes the whole batch and the others receive an empty one. To use all replicas, batch "
+            "each component per replica in `strategy.distribute_datasets_from_function`."
+        )
+    return None
+
+
 def of_shared_batches(
     dataset: tf.data.Dataset,
     local: tf.data.Dataset,
@@ -84,16 +96,7 @@ def of_shared_batches(
     reopen, same_each_pass = seeding.agreed_order(shared, extended, same_draws=not compared.positions)
     if same_each_pass:
         reopen = functools.cache(reopen)  # A resumed pass shares the seed generators of the others.
-    size = batches.static_num_rows(local.element_spec)
-    if may_mix_batch_sizes(dataset):
-        size = None
-        if messages.is_leader(extended.process_group):
-            messages.warn_once(
-                "This dataset combines batches of different sizes. If the components of a batch differ in size, one "
-                "replica computes the whole batch and the others receive an empty one. To use all replicas, batch "
-                "each component per replica in `strategy.distribute_datasets_from_function`."
-            )
-
+    size = _static_size(dataset, local, extended)
     of_results = compared
     if early is not None:  # Only `open_alone` splits preprocessed batches.
         of_results = augmentation.comparison(local) if compared.positions else augmentation.Comparison()
