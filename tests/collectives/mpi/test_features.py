@@ -6,6 +6,7 @@ import pytest
 
 from tests.conformance.combinations import cells
 from tests.conformance.combinations.features import Job
+from tests.synchronous.multi_worker import test_shares
 
 pytestmark = [pytest.mark.processes, pytest.mark.mpi]
 JOBS = [
@@ -42,3 +43,9 @@ def test_feature(table, job):
     assert result == (cells.RESTART if job.elastic else cells.EQUAL if job.is_exact else cells.RUNS), (
         table.errors
     )
+
+
+@pytest.mark.full
+def test_random_shares_equal_one_device(worker_pool, mpi_pool):
+    for used in test_shares.compare(worker_pool, test_shares.SOME, {"all_reduce": "mpi"}, pool=mpi_pool):
+        assert len(set(used)) >= 3

@@ -34,7 +34,8 @@ def run_with_small_buckets(name, transfer_dtype):
     ):
         result = running.run_case(name, "small")
     keras.config.set_floatx("float32")
-    waiting = {op.type for h in handles for op in h.graph.get_operations() if h.op in op.control_inputs}
+    gates = [op for h in handles for op in h.graph.get_operations() if h.op in op.control_inputs]
+    waiting = {op.type for gate in gates for op in gate.graph.get_operations() if gate in op.control_inputs}
     return result, len(handles), sorted(waiting)
 
 

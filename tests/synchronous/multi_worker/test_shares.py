@@ -144,10 +144,10 @@ def assert_close(actual, expected, case):
         np.testing.assert_allclose(one, other, rtol=0, atol=1e-9, err_msg=str(case))
 
 
-def compare(worker_pool, cases, options, fresh=False):
+def compare(worker_pool, cases, options, fresh=False, pool=None):
     arguments = {"cases": cases, "options": options, "timeout_seconds": 900}
     (expected,) = worker_pool.run(train_with_random_shares, distributed=False, num_workers=1, **arguments)
-    results = worker_pool.run(
+    results = (pool or worker_pool).run(
         train_with_random_shares, distributed=True, num_workers=NUM_WORKERS, fresh=fresh, **arguments
     )
     assert_identical(results)
