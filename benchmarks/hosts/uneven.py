@@ -69,6 +69,25 @@ def _run(
         return {condition: leader.result() for condition in conditions}
 
 
+def _run_keras_on_torch(
+    hosts: Mapping[int, lab.Host],
+    ddp: Sequence[str],
+    conditions: Sequence[str],
+    steps: int,
+    ports: Iterator[int],
+) -> _Results:
+    python, *module = ddp
+    torchrun = [
+        python,
+        "-m",
+        "torch.distributed.run",
+        f"--nnodes={len(hosts)}",
+        f"--master-addr={hosts[0].address}",
+    ]
+    command = ["KERAS_BACKEND=torch", *torchrun, *module, "keras"]
+    return _run(hosts, command, conditions, steps, ports, lambda index: [f"PET_NODE_RANK={index}"])
+
+
 def _limit(condition: str) -> float:
     """Returns the step if every host always had its exact share, and communication took no time."""
     slowdowns = (workload.MOVING_SLOWDOWN, 1, 1, 1) if condition == MOVING else SLOWDOWNS[condition]
@@ -97,8 +116,7 @@ def compare_on_uneven_hosts(options: argparse.Namespace) -> None:
             ddp = [options.torch_python, "-m", "benchmarks.hosts.uneven_torch", folder]
             results[_DDP] = _run(hosts, [*ddp, "even"], conditions, steps, ports)
             results[_FITTED] = _run(hosts, [*ddp, "fitted"], steady, steps, ports)
-            keras = ["KERAS_BACKEND=torch", *ddp, "keras"]
-            results[_KERAS] = _run(hosts, keras, conditions, steps, ports)
+            results[_KERAS] = _run_keras_on_torch(hosts, ddp, conditions, steps, ports)
     others = [name for name in (_DDP, _KERAS, _FITTED, _EVEN, _WITHOUT) if name in results]
     print(f"| hosts | limit | {' | '.join([_OURS, *others])} |\n" + "|---" * (3 + len(others)) + "|")
     for condition in conditions:

@@ -58,7 +58,7 @@ def measure(host: Host, is_fitted: bool) -> None:
 
 
 def measure_keras(host: Host) -> None:
-    """Trains the model with Keras, which wraps it in DDP as it does under `torchrun`."""
+    """Trains the model with Keras, which wraps it in DDP under `torchrun`."""
     import keras
 
     class Work(keras.Layer):
@@ -83,7 +83,10 @@ def measure_keras(host: Host) -> None:
 if __name__ == "__main__":
     folder, batches, *conditions = sys.argv[1:]
     torch.set_num_threads(1)
-    join(f"{folder}/{batches}")
+    if batches == "keras":
+        torch.distributed.init_process_group("gloo")
+    else:
+        join(f"{folder}/{batches}")
     for condition in conditions:
         if batches == "keras":
             measure_keras(Host(condition))
