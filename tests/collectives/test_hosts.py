@@ -129,7 +129,6 @@ def small_thresholds(monkeypatch):
         "_PIPELINE_BYTES": 128,
         "_STAR_BYTES": 96,
         "_RING_BYTES": 256,
-        "_ROUNDS_BYTES": (32, 192),
     }.items():
         monkeypatch.setattr(algorithms, name, value)
 
@@ -176,9 +175,8 @@ def traffic(hosts, create):
         (layout(4, 4), 4 * MB, 12),
         (layout(4, 1), MB // 4, 6),
         (layout(8, 1), 8 * MB, 28),
-        (layout(8, 1), MB // 8, 14),
-        (layout(8, 1), MB, 6),
-        (layout(8, 1), 4 * MB, 14),
+        (layout(8, 1), MB // 2, 14),
+        (layout(8, 1), MB, 14),
         (layout(32, 1), MB, 10),
         (layout(32, 2), MB, 62),
         (Hosts.of("abbbcbcb"), 3 * MB, 8),

@@ -31,8 +31,6 @@ _PIPELINE_DEPTH, _PIPELINE_BYTES = 4, 512 << 10
 _MOST_HOSTS_IN_STAR, _STAR_BYTES = 16, 96 << 10
 # A ring of many hosts keeps the links full only if a segment takes long compared with a hop.
 _RING_BYTES = 512 << 10
-# Beyond this many single workers, logarithmic rounds save enough messages to beat a star or a ring of these segments.
-_MOST_HOSTS_WITHOUT_ROUNDS, _ROUNDS_BYTES = 4, (32 << 10, 384 << 10)
 
 # The root, start and stop of each chunk.
 _Cuts = Sequence[tuple[int, int, int]]
@@ -174,20 +172,10 @@ class AcrossHosts(Algorithms):
     def _shape(self, num_bytes: int, reduction: str | None) -> trees.Shape:
         """Returns the shape of the trees across the hosts."""
         count, segment_bytes = self._hosts.count, num_bytes / self._hosts.count
-        if count > _MOST_HOSTS_IN_STAR:
-            return trees.binomial if segment_bytes < _RING_BYTES else trees.chain
-        if (
-            reduction == ROUNDED_SUM
-        ):  # Only a star never sends a partial sum of several hosts, which needs 32 bits.
+        # Only a star never sends a partial sum of several hosts, which needs 32 bits.
+        if count <= _MOST_HOSTS_IN_STAR and (reduction == ROUNDED_SUM or segment_bytes < _STAR_BYTES):
             return trees.star
-        least, most = _ROUNDS_BYTES
-        if (
-            count > _MOST_HOSTS_WITHOUT_ROUNDS
-            and self._hosts.most_members == 1
-            and least <= segment_bytes < most
-        ):
-            return trees.binomial
-        return trees.star if segment_bytes < _STAR_BYTES else trees.chain
+        return trees.binomial if count > _MOST_HOSTS_IN_STAR and segment_bytes < _RING_BYTES else trees.chain
 
     def _prefers_rounds(self, across: trees.Shape) -> bool:
         """Returns whether `circulant.LogSum` sends the same bytes over each link as the trees, in fewer messages."""
