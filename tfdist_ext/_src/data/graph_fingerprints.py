@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import tensorflow as tf
 
 from tfdist_ext._src.base import compat
 from tfdist_ext._src.step.inputs import fingerprints
+
+_CONSTANTS = ("tensor", "i", "f", "b", "list")
 
 
 def nodes_of(graph: tf.Graph) -> Iterator[Any]:
@@ -26,15 +28,33 @@ def of_nodes(nodes: Iterable[Any], *, with_seeds: bool = False, with_strings: bo
     """
     ignored = ("_",) if with_seeds else ("_", "seed")
 
-    def counts(name: str, value: Any) -> bool:
-        is_constant = value.WhichOneof("value") in ("tensor", "i", "f", "b") or value.list.f or value.list.i
-        is_string = value.tensor.dtype == tf.string.as_datatype_enum
-        return is_constant and not name.startswith(ignored) and (with_strings or not is_string)
+    # The type of an operation fixes those of its attributes, but some may be omitted.
+    candidates: dict[tuple[str, ...], list[str]] = {}
 
-    return [
-        _of_node(node, [name for name in sorted(node.attr) if counts(name, node.attr[name])])
-        for node in nodes
-    ]
+    def counts(value: Any) -> bool:
+        if (kind := value.WhichOneof("value")) == "list":
+            return bool(value.list.f or value.list.i)
+        return kind != "tensor" or with_strings or value.tensor.dtype != tf.string.as_datatype_enum
+
+    def names(node: Any) -> list[str]:
+        attributes = node.attr
+        if (key := (node.op, *attributes)) not in candidates:
+            constants = (name for name in attributes if attributes[name].WhichOneof("value") in _CONSTANTS)
+            candidates[key] = sorted(name for name in constants if not name.startswith(ignored))
+        return [name for name in candidates[key] if counts(attributes[name])]
+
+    return [_of_node(node, names(node)) for node in nodes]
+
+
+def of_graphs(graphs: Iterable[tf.Graph], nodes: Callable[[tf.Graph], Iterable[Any]] = nodes_of) -> str:
+    """Returns one fingerprint. It ignores order, strings and seeds, which can depend on what else a process has run."""
+    parts = []
+    for graph in graphs:
+        parts += of_nodes(nodes(graph), with_strings=False)
+        for tensor in graph.external_captures:
+            if tensor.dtype.is_numeric or tensor.dtype.is_bool:
+                parts.append("" if tf.is_symbolic_tensor(tensor) else fingerprints.of_tensor(tensor))
+    return fingerprints.of_bytes(" ".join(sorted(parts)).encode())
 
 
 def stored(nodes: Iterable[Any]) -> list[str]:

@@ -49,7 +49,9 @@ class StepIdentity:
         """Returns the identity of this step together with the preprocessing of an input."""
         own, graphs = self.fingerprint, form.preprocessing_graphs
         return StepIdentity(
-            own and own + _fingerprint(graphs), self.variables, self.calls_python or _calls_python(graphs)
+            own and own + graph_fingerprints.of_graphs(graphs),
+            self.variables,
+            self.calls_python or _calls_python(graphs),
         )
 
     @classmethod
@@ -63,7 +65,7 @@ class StepIdentity:
         shared = {
             id(one): one for one in used if one.dtype != tf.string and not fingerprints.is_excluded(one)
         }
-        return cls(_fingerprint([graph]), list(shared.values()), _calls_python([graph]))
+        return cls(graph_fingerprints.of_graphs([graph]), list(shared.values()), _calls_python([graph]))
 
     def require_equal(self, leader: str | None, group: ProcessGroup, has_missed_weights: bool) -> None:
         """Raises `ConfigurationMismatchError` if the leader's step differs from this one, or may do so unnoticed."""
@@ -141,14 +143,3 @@ def _calls_python(graphs: Iterable[tf.Graph]) -> bool:
     return any(
         "PyFunc" in op.type for graph in graphs for op in source_lines.with_inner(graph.get_operations())
     )
-
-
-def _fingerprint(graphs: Iterable[tf.Graph]) -> str:
-    """Ignores the order of operations, strings and seeds, which can depend on what else a process has run."""
-    parts = []
-    for graph in graphs:
-        parts += graph_fingerprints.of_nodes(graph_fingerprints.nodes_of(graph), with_strings=False)
-        for tensor in graph.external_captures:
-            if tensor.dtype.is_numeric or tensor.dtype.is_bool:
-                parts.append("" if tf.is_symbolic_tensor(tensor) else fingerprints.of_tensor(tensor))
-    return fingerprints.of_bytes(" ".join(sorted(parts)).encode())
