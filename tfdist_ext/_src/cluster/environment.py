@@ -54,6 +54,8 @@ SLURM_JOBS = "TFDIST_EXT_SLURM_JOBS"
 # "MIN:MAX" workers of an elastic job, and the file in which a task reports its recovery mode. Launchers set both.
 ELASTIC = "TFDIST_EXT_ELASTIC"
 ELASTIC_MODE_FILE = "TFDIST_EXT_ELASTIC_MODE_FILE"
+# Set by a launcher that can replace one worker of a fixed job: "1", or what the replaced worker had announced.
+REPLACEMENT = "TFDIST_EXT_REPLACEMENT"
 # Set by manifests whose scheduler restarts single tasks: whether workers wait for each other at exit, and how many
 # restarts of this task have not been counted.
 END_TOGETHER = "TFDIST_EXT_END_TOGETHER"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextvars
 import functools
 import secrets
+import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -412,6 +413,14 @@ class ProcessGroup:
     def close(self) -> None:
         """Announces the end, after what was sent has arrived; waits a bounded time. May be called twice."""
         self._close()
+
+    def take_over(self, other: ProcessGroup) -> None:
+        """Continues on the connections of a new group of the same tasks, and closes its own. Keeps the observers."""
+        # Closing waits for tasks that are unreachable.
+        threading.Thread(target=self._close, name="tfdist_ext leaves a group", daemon=True).start()
+        self.__class__ = type(other)
+        # The connections last as long as `other`.
+        vars(self).update(vars(other), observers=self.observers, _owner=other)
 
     def _set_hosts(self, hosts: Hosts) -> None:
         self.hosts = hosts

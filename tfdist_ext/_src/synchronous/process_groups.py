@@ -10,19 +10,22 @@ import copy
 import dataclasses
 import itertools
 import threading
-from typing import Literal
+from collections.abc import Mapping
+from typing import Literal, NoReturn
 
 from absl import logging
 
-from tfdist_ext._src.base import compat, errors, task_comparison
+from tfdist_ext._src.base import compat, errors, process_exit, task_comparison
 from tfdist_ext._src.base.contracts import ElasticJob
 from tfdist_ext._src.cluster.checks import preflight
 from tfdist_ext._src.cluster.checks.preflight import check_records, describe_this_task
 from tfdist_ext._src.cluster.discovery import mpirun
-from tfdist_ext._src.cluster.lifecycle import mpi_session, task_exit
+from tfdist_ext._src.cluster.lifecycle import elastic_launch, mpi_session, outcome, task_exit
 from tfdist_ext._src.cluster.specification import ClusterSpecification
+from tfdist_ext._src.collectives.hosts import Hosts
 from tfdist_ext._src.collectives.mpi.group import MpiGroup
 from tfdist_ext._src.collectives.process_group import ProcessGroup
+from tfdist_ext._src.collectives.stand_in import StandIn
 from tfdist_ext._src.synchronous import ending
 
 DEFAULT_TIMEOUT_SECONDS = 600.0
@@ -62,13 +65,53 @@ class GroupMembership:
 
     Attributes:
         group: The `ProcessGroup`.
+        options: How it was connected.
+        addresses: Where its tasks listen.
     """
 
-    def __init__(self, group: ProcessGroup, settings: dict):
-        self.group = group
-        self._settings = settings
+    def __init__(self, cluster: ClusterSpecification, all_reduce: str, options: Options, settings: dict):
+        self._cluster, self._all_reduce, self.options, self._settings = cluster, all_reduce, options, settings
+        self.addresses = [cluster.address_of(task) for task in cluster.training_tasks]
+        if (place := elastic_launch.replaced()) is None:
+            self.group = self.connect(dict(enumerate(self.addresses)))
+        else:
+            names = list(map(str, cluster.training_tasks))
+            self.group = StandIn.of(cluster.rank, names, Hosts(tuple(place["hosts"])), give_up)
         self._inputs = itertools.count()
         self._over_mpi: GroupMembership | None = None
+
+    def connect(self, addresses: Mapping[int, str], name: str = "replicas") -> ProcessGroup:
+        """Forms a group of some workers, given their addresses in order of rank, and compares them."""
+        cluster, options = self._cluster, self.options
+        group = ProcessGroup.connect(
+            list(addresses.values()),
+            list(addresses).index(cluster.rank),
+            task_names=[str(cluster.training_tasks[worker]) for worker in addresses],
+            hello={
+                **describe_this_task(cluster, seed=compat.global_seed()),
+                "on_mismatch": options.on_mismatch,
+                "all_reduce": self._all_reduce,
+            },
+            secret=options.secret,
+            insecure=options.insecure,
+            group_name=name,
+            start_timeout_seconds=options.start_timeout_seconds,
+            peer_timeout_seconds=options.peer_timeout_seconds,
+            collective_timeout_seconds=options.timeout_seconds,
+            ring_chunk_bytes=RING_CHUNK_BYTES,
+        )
+        check_records(group.hellos, on_mismatch=options.on_mismatch)
+        preflight.compare_modules(group)
+        group.lines.are_exchanged = len({hello.get("tfdist_ext_version") for hello in group.hellos}) == 1
+        if group.size == len(self.addresses):
+            self.addresses = list(addresses.values())
+        return group
+
+    def take_over(self, group: ProcessGroup) -> None:
+        """Continues with a new group of all workers, which may have opened different numbers of iterators."""
+        numbers = task_comparison.gather(group, self.next_input_number(), name="input/numbers")
+        self._inputs = itertools.count(max(numbers))
+        self.group.take_over(group)
 
     def over_mpi(self, options: Options) -> GroupMembership:
         """Returns the membership with the same connections and counters whose steps communicate through MPI."""
@@ -113,6 +156,8 @@ class GroupMembership:
 
     def require_equal(self, **arguments: object) -> None:
         """Raises `ConfigurationMismatchError` if the workers pass different arguments to a strategy."""
+        if isinstance(self.group, StandIn):  # A replacement has the command of the others.
+            return
         own = {"task": self.group.task_names[self.group.rank], **preflight.context(), **arguments}
         check_records(task_comparison.gather(self.group, own, name="strategy/arguments"))
 
@@ -158,30 +203,19 @@ def join(cluster: ClusterSpecification, all_reduce: str, options: Options) -> Gr
         if len(tasks) > 1:
             compat.shorten_tracebacks()
             task_exit.watch()
-        group = ProcessGroup.connect(
-            [cluster.address_of(task) for task in tasks],
-            cluster.rank,
-            task_names=[str(task) for task in tasks],
-            hello={
-                **describe_this_task(cluster, seed=compat.global_seed()),
-                "on_mismatch": options.on_mismatch,
-                "all_reduce": all_reduce,
-            },
-            secret=options.secret,
-            insecure=options.insecure,
-            start_timeout_seconds=options.start_timeout_seconds,
-            peer_timeout_seconds=options.peer_timeout_seconds,
-            collective_timeout_seconds=options.timeout_seconds,
-            ring_chunk_bytes=RING_CHUNK_BYTES,
-        )
-        check_records(group.hellos, on_mismatch=options.on_mismatch)
-        preflight.compare_modules(group)
-        group.lines.are_exchanged = len({hello.get("tfdist_ext_version") for hello in group.hellos}) == 1
+        membership = GroupMembership(cluster, all_reduce, options, settings)
+        group = membership.group
         if mpi_session.current is not None:
             mpi_session.current.watch(group, options.timeout_seconds)
         ending.end_together(group)
-        _groups[key] = GroupMembership(group, settings)
-        return _groups[key]
+        _groups[key] = membership
+        return membership
+
+
+def give_up(obstacle: str) -> NoReturn:
+    """Ends a process that cannot replace a worker, in a way that the script cannot catch."""
+    logging.warning("A single worker cannot be replaced because of %s, so all workers restart.", obstacle)
+    process_exit.exit_now(outcome.PEER_LOST)
 
 
 def is_in_a_group() -> bool:

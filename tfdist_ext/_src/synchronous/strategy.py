@@ -276,6 +276,10 @@ class SynchronousStrategy(HookedStrategy, SavableStrategy, _Strategy):
         if isinstance(error, errors.TfdistError):
             self._noted_failure = error
 
+    def forget_failure(self) -> None:
+        """Undoes `note_failure`, once the workers have recovered."""
+        self._noted_failure = None
+
     @contextlib.contextmanager
     def translating_failures(self):
         """Turns what TensorFlow makes of an exception in a host function back into that exception.

@@ -3,24 +3,29 @@
 The launcher passes the allowed number of workers in the environment. Only the strategy knows whether the workers can
 regroup in place, so it writes its recovery mode to a file that the launcher reads when a task exits. At the end of the
 program, a worker replaces the mode with "finished" and the names of the workers that trained last, the leader first.
+A worker of a fixed job that can be replaced writes "replace" and what its replacement must know.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import pathlib
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from absl import logging
 
+from tfdist_ext._src.base import process_exit
 from tfdist_ext._src.cluster import environment
 
 REGROUP = "regroup"
 RESTART = "restart"
 FINISHED = "finished"
+REPLACE = "replace"
 START_FILE = "started"
 # A worker that becomes the leader writes this to standard output, so that the launcher switches at the right byte.
 LEADER_MARK = b"\x1b]tfdist-ext;leader\x07"
@@ -89,8 +94,30 @@ def announce_end(members: Sequence[str]) -> None:
 def announce_leadership() -> None:
     """Reports that this worker now leads, if the launcher shows only the leader's output."""
     if environment.variable(environment.FOLLOWS_LEADER):
-        with contextlib.suppress(OSError):
-            os.write(1, LEADER_MARK)
+        take_over_output()
+
+
+def take_over_output() -> None:
+    """Makes the launcher show this worker's output from here on, in place of the leader's."""
+    process_exit.flush_output()
+    with contextlib.suppress(OSError):
+        os.write(1, LEADER_MARK)
+
+
+def announce_place(place: Mapping[str, Any]) -> None:
+    """Reports that this worker can be replaced, with what `replaced` returns in the replacement."""
+    _write(f"{REPLACE} {json.dumps(place)}")
+
+
+def place_in(announcement: str) -> dict[str, Any] | None:
+    """Returns the argument of `announce_place`, or None for another announcement."""
+    mode, _, text = announcement.partition(" ")
+    return json.loads(text) if mode == REPLACE else None
+
+
+def replaced() -> dict[str, Any] | None:
+    """Returns the place of the worker that this process replaces, or None."""
+    return place_in(environment.variable(environment.REPLACEMENT) or "")
 
 
 def _write(text: str) -> None:
@@ -112,4 +139,4 @@ def announced(path: pathlib.Path) -> str | None:
         mode = path.read_text(encoding="ascii", errors="replace")
     except OSError:
         return None
-    return mode if mode.partition(" ")[0] in (REGROUP, RESTART, FINISHED) else None
+    return mode if mode.partition(" ")[0] in (REGROUP, RESTART, FINISHED, REPLACE) else None

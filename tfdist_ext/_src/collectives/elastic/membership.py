@@ -96,6 +96,10 @@ class Membership:
         """Asks the next generation to do without a process."""
         self._update(evicts=process)
 
+    def require_everyone(self) -> None:
+        """Proposes only generations of all workers from now on."""
+        self._limits = dataclasses.replace(self._limits, min_workers=self._limits.num_workers)
+
     def finish(self, count: int) -> None:
         """Records that the program has ended after this many transactions."""
         self._update(phase=Phase.FINISHED, count=count)

@@ -51,6 +51,7 @@ class Rendezvous:
         secret: The cluster secret, or None.
         insecure: Whether to allow connections to other hosts without a secret.
         peer_timeout_seconds: Silence after which a connection counts as down.
+        incarnation: Tells this process from the worker's earlier ones. By default it is random.
 
     Attributes:
         changed: Guards all other attributes, and is notified when they change.
@@ -74,9 +75,11 @@ class Rendezvous:
         secret: str | None,
         insecure: bool,
         peer_timeout_seconds: float,
+        incarnation: int | None = None,
     ):
         self.changed = threading.Condition()
-        self.membership = Membership(Process(worker, secrets.randbits(62)), limits)
+        incarnation = secrets.randbits(62) if incarnation is None else incarnation
+        self.membership = Membership(Process(worker, incarnation), limits)
         self.mismatches: dict[int, errors.ConfigurationMismatchError] = {}
         self.rejected_by: list[int] = []
         self.progress: Fields | None = None
@@ -146,7 +149,7 @@ class Rendezvous:
             if not silent or own not in membership.waiting_workers[: topology.LARGE_GROUP]:
                 return
         with concurrent.futures.ThreadPoolExecutor(min(len(silent), 32)) as pool:
-            refusals = list(pool.map(_has_no_process, [self._addresses[worker] for worker in silent]))
+            refusals = list(pool.map(has_no_process, [self._addresses[worker] for worker in silent]))
         with self.changed:
             self._stopped = {worker for worker, refuses in zip(silent, refusals, strict=True) if refuses}
             self._probed_at = time.monotonic()
@@ -315,7 +318,8 @@ class Rendezvous:
         self._links.close_all(linger_seconds=0.5)
 
 
-def _has_no_process(address: Address) -> bool:
+def has_no_process(address: Address) -> bool:
+    """Returns whether nothing listens at an address, as opposed to being frozen or unreachable."""
     try:
         socket.create_connection((address.host, address.port), _PROBE_SECONDS).close()
     except ConnectionRefusedError:
