@@ -50,7 +50,7 @@ class ReplicaReader(Reader):
     def create_dataset(self, epochs: Epochs) -> Any:
         """See `Reader`."""
         adapter, loop, sliced = epochs.data_adapter, loops.current(), None
-        epochs.shares = self._strategy.extended.pacing.new_input()
+        epochs.shares = self._strategy.extended.pacing.new_input(trains=self._trains)
         if type(adapter) is compat.KerasArrayDataAdapter:
             sliced = (compat.arrays_of(adapter), int(adapter.batch_size)) if self._slices_arrays else None
         elif not self._slices_arrays or (sliced := array_batches.sliced_by(epochs.given)) is None:

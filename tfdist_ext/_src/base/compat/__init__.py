@@ -383,7 +383,12 @@ from tfdist_ext._src.base.compat.remote import (
     update_cluster,
     whole_server_def,
 )
-from tfdist_ext._src.base.compat.running_fit import RunningFit, remaining_hooks, undistributed
+from tfdist_ext._src.base.compat.running_fit import (
+    RunningFit,
+    forget_validation,
+    remaining_hooks,
+    undistributed,
+)
 from tfdist_ext._src.base.compat.scalar_variables import (
     ScalarConversions,
     cores_per_replica,

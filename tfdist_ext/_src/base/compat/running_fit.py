@@ -71,6 +71,11 @@ class RunningFit:
         )
 
 
+def forget_validation(model: Any) -> None:
+    """Drops the input and the traced step of validation, which a `fit` that raised has left."""
+    model._eval_epoch_iterator = model.test_function = None
+
+
 def remaining_hooks(error: BaseException, name: str) -> list[Callable[[], None]] | None:
     """Returns the calls of a hook that a `CallbackList` omitted because a callback raised; None if they are unknown."""
     calls: list[Callable[[], None]] | None = None

@@ -354,7 +354,10 @@ class DistributedDataset(compat.DistributedDataset, BatchedDataset):
 
     def _exchanging(self, elements: tf.data.Dataset) -> ExchangingPipeline:
         opening = self._open_local
-        return ExchangingPipeline(elements, self._strategy.extended, opening.padding, opening.num_rounds)
+        goes_on = opening.division is not None and opening.division.keeps_batch
+        return ExchangingPipeline(
+            elements, self._strategy.extended, opening.padding, opening.num_rounds, goes_on
+        )
 
 
 def from_global_dataset(
@@ -411,11 +414,11 @@ def from_global_dataset(
     return distributed
 
 
-def passes_share_state(*sources: tf.data.Dataset) -> bool:
-    """Returns whether passes over these datasets may share Python objects, variables or a cache."""
+def passes_share_state(*sources: tf.data.Dataset, apart_from: str = "") -> bool:
+    """Returns whether passes over these datasets may share Python objects, variables or a cache, except one kind."""
     stages = [stage for source in sources for stage in compat.dataset_nodes(source)]
     kinds = {kind for one in stages for kind in (compat.dataset_type_name(one), *costs.operation_types(one))}
-    return not stages or any(part in kind for kind in kinds for part in _SHARED)
+    return not stages or any(part in kind for kind in kinds for part in _SHARED if part != apart_from)
 
 
 def require_batched(dataset) -> None:

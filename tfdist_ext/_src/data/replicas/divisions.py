@@ -39,12 +39,16 @@ class LiveShares:
         shares: The current shares.
         why_even: Why the input cannot follow other shares than even ones, or None.
         group: The group of elastic workers that the shares are for, or None.
+        keeps_batch: Whether the latest batch is kept, so that its step can be repeated with other shares.
+        keeper: The division that keeps it.
     """
 
     def __init__(self, extended: Any, shares: Shares, is_constant: bool):
         self._extended, self.shares, self.is_constant = extended, shares, is_constant
         self.why_even: str | None = None
         self.group: object = None
+        self.keeps_batch = False
+        self.keeper: LiveDivision | None = None
         self._weights: tf.Variable | None = None
         self._seconds: tf.Variable | None = None
 
@@ -70,6 +74,12 @@ class LiveShares:
             self._weights = self._extended.make_own_variable(self.shares.of_replicas, "shares", _HOST)
         return self._weights
 
+    def new_store(self) -> tf.Variable | None:
+        """Returns a variable for an optional value, if `keeps_batch`. Assigning to it copies no tensor."""
+        if not self.keeps_batch:
+            return None
+        return self._extended.make_own_variable(_as_variant(0), "latest_batch", _HOST)
+
     def seconds(self) -> tf.Variable:
         """Returns the variable with `seconds_per_example`."""
         if self._seconds is None:
@@ -82,9 +92,11 @@ class Division(abc.ABC):
 
     Attributes:
         is_constant: Whether the result of `finish` may be read ahead of the steps.
+        keeps_batch: See `LiveShares`.
     """
 
     is_constant = True
+    keeps_batch = False
 
     @abc.abstractmethod
     def split(self, batch: Any, digest: tf.Tensor, size: int | None) -> tuple[Any, tf.Tensor]:
@@ -134,6 +146,7 @@ class LiveDivision(Division):
         self._weights, self.is_constant = live.weights(), live.is_constant
         self._seconds = None if early is None or live.is_constant else live.seconds()
         self._finished: dict[tf.data.Dataset, tf.data.Dataset] = {}
+        self._live, self._latest, self.keeps_batch = live, live.new_store(), live.keeps_batch
 
     def split(self, batch: Any, digest: tf.Tensor, size: int | None) -> tuple[Any, tf.Tensor]:
         """See `Division`. The batch stays whole, and the sizes are placeholders."""
@@ -170,10 +183,27 @@ class LiveDivision(Division):
                 **dict([*self._finished.items()][-1:]),
                 elements: finished.with_options(options),
             }
+            self._live.keeper, self._spec = self if self.keeps_batch else None, elements.element_spec
         return self._finished[elements]
+
+    def again(self) -> tf.data.Dataset:
+        """Returns a pipeline of the latest batch, divided by the current shares."""
+        variant = tf.data.experimental.to_variant(tf.data.Dataset.from_tensors(self._latest_element()))
+        return self.finish(tf.data.experimental.from_variant(variant, self._spec))
+
+    def latest_digest(self) -> int:
+        """Returns the digest of the latest batch, which does not depend on the shares."""
+        return int(self._latest_element()[1][-1])
+
+    def _latest_element(self) -> Any:
+        assert self._latest is not None
+        spec = tf.OptionalSpec(self._spec)
+        return tf.nest.pack_sequence_as(spec, [self._latest.read_value()], expand_composites=True).get_value()
 
     def _divide(self, element: tuple[Any, tf.Tensor]) -> tuple[Any, tf.Tensor]:
         payload, summary = element
+        if self._latest is not None:
+            self._latest.assign(_as_variant(element), read_value=False)
         weights = self._weights.read_value()
         if self._early is None:
             parts, rows = batches.split_over_replicas(payload[0], self._replica_ids, weights)
@@ -198,3 +228,7 @@ class LiveDivision(Division):
         first = tf.nest.flatten(early.separate_draws(raw)[0])[0]
         size = tf.reduce_prod(tf.shape(first, tf.int64)[:2])
         return current, batches.rows_by_shares(size, weights)
+
+
+def _as_variant(value: Any) -> tf.Tensor:
+    return tf.nest.flatten(tf.experimental.Optional.from_value(value), expand_composites=True)[0]

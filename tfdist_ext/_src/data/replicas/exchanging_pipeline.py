@@ -6,12 +6,13 @@ that has run out goes on with empty sub-batches until the last one ends.
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 
 import numpy as np
 import tensorflow as tf
 
-from tfdist_ext._src.base import compat
+from tfdist_ext._src.base import compat, errors
 from tfdist_ext._src.data.held_iterator import HeldIterator
 from tfdist_ext._src.data.replicas.joint_padding import JointPadding
 from tfdist_ext._src.step.inputs import batches
@@ -28,13 +29,21 @@ class ExchangingPipeline:
         extended: Extended object of the strategy.
         padding: Set if `elements` come from `endless_unpadded`.
         num_rounds: How often a pass reads the elements, -1 for ever. A round ends when all workers have run out.
+        outlives_peers: Whether a pass goes on after the loss of a worker. All must then read the same batches.
 
     Attributes:
         is_cache_full: Whether `padding` has cached a whole pass, so that later ones exchange nothing.
     """
 
-    def __init__(self, elements, extended, padding: JointPadding | None = None, num_rounds: int = 1):
-        self._extended = extended
+    def __init__(
+        self,
+        elements,
+        extended,
+        padding: JointPadding | None = None,
+        num_rounds: int = 1,
+        outlives_peers: bool = False,
+    ):
+        self._extended, self._outlives_peers = extended, outlives_peers
         self.is_cache_full = False
         self._padding, self._num_rounds = padding, num_rounds
         self._next_number = -1
@@ -80,7 +89,7 @@ class ExchangingPipeline:
         number = int(number) if number >= 0 else self._next_number
         num_replicas = _num_replicas(self._extended)
         record = np.concatenate([[has_data], rows, extents]).astype(np.int64)
-        gathered = self._extended.exchange_input(_stream(number), record)
+        gathered = self._gather(number, record)
         if gathered is None:
             # An end would start the next round, or complete a cache.
             if self._num_rounds != 1 or self._padding is not None:
@@ -93,6 +102,14 @@ class ExchangingPipeline:
             )
         # Slot = local replica * number of workers + worker.
         return np.int64(number), np.bool_(flags.any()), all_rows.T.reshape(-1), all_extents.max(axis=0)
+
+    def _gather(self, number: int, record: np.ndarray) -> list[np.ndarray] | None:
+        if not self._outlives_peers:
+            return self._extended.exchange_input(_stream(number), record)
+        if not isinstance(self._extended.process_group.last_failure, errors.PeerLostError):
+            with contextlib.suppress(errors.PeerLostError):
+                return self._extended.exchange_input(_stream(number), record)
+        return [record] * self._extended.num_workers  # The step notices the loss too.
 
     def _with_exchange(self, elements):
         num_replicas = _num_replicas(self._extended)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import itertools
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -19,7 +20,7 @@ from tfdist_ext._src.step.keras.hooks import hooks_of_model
 from tfdist_ext._src.step.keras.table_events import TableEvents
 from tfdist_ext._src.step.loop import callbacks, epochs
 from tfdist_ext._src.step.loop.epoch_events import EpochEvents
-from tfdist_ext._src.step.loop.loop import Loop, current
+from tfdist_ext._src.step.loop.loop import Loop, Repeat, current
 from tfdist_ext._src.step.loop.participant import Logs, Participant
 
 _Method = Callable[..., Any]
@@ -77,16 +78,20 @@ def _running(original: _Method) -> _Method:
         belonging.check_data(self, *(given.get(name) for name in ("x", "validation_data", "class_weight")))
         hooks = hooks_of_model(self)
         strategy = None if hooks is None else compat.strategy_of(self)
-        loop = Loop(kind, self, strategy, given, compat.is_validation(kwargs))
-        loop.add([EpochEvents(loop), TableEvents(self), *(() if hooks is None else hooks.participants(loop))])
-        for provide in _providers:
-            loop.add(provide(loop))
 
         def call() -> Any:
             with contextlib.nullcontext() if strategy is None else global_seeds.continuing_stream(strategy):
                 return original(self, *args, **kwargs)
 
-        return loop.run(call)
+        for attempt in itertools.count():
+            loop = Loop(kind, self, strategy, given, compat.is_validation(kwargs), attempt > 0)
+            loop.add(
+                [EpochEvents(loop), TableEvents(self), *(() if hooks is None else hooks.participants(loop))]
+            )
+            for provide in _providers:
+                loop.add(provide(loop))
+            with contextlib.suppress(Repeat):
+                return loop.run(call)
 
     return run
 

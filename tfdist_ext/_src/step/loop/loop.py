@@ -17,6 +17,10 @@ _P = TypeVar("_P", bound=Participant)
 _running: list[Loop] = []
 
 
+class Repeat(Exception):  # noqa: N818 - a signal to the caller, not an error
+    """Raised by a participant's `running` to make the same call again, with new participants."""
+
+
 class Loop:
     """One call of a Keras loop.
 
@@ -26,6 +30,7 @@ class Loop:
         strategy: The model's strategy if it is one of this package, else None.
         arguments: The arguments that the caller passed, by name.
         is_validation: Whether this is the `evaluate` that `fit` calls after an epoch.
+        is_repeated: Whether the same call has just ended with `Repeat`.
 
     Attributes:
         participants: The features that take part, outermost first.
@@ -42,9 +47,10 @@ class Loop:
         strategy: tf.distribute.Strategy | None = None,
         arguments: Mapping[str, Any] | None = None,
         is_validation: bool = False,
+        is_repeated: bool = False,
     ):
         self.kind, self.model, self.strategy = kind, model, strategy
-        self.arguments, self.is_validation = arguments or {}, is_validation
+        self.arguments, self.is_validation, self.is_repeated = arguments or {}, is_validation, is_repeated
         self.participants: list[Participant] = []
         self.is_within_fit = any(outer.kind == "fit" and outer.model is model for outer in _running)
         self.callbacks: keras.callbacks.CallbackList | None = None

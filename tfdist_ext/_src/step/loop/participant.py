@@ -13,6 +13,8 @@ Logs = dict[str, Any] | None
 class Stage(enum.IntEnum):
     """The order of the participants. An earlier stage encloses the later ones, and all enclose the callbacks."""
 
+    REPLACEMENT = enum.auto()
+    """Takes in a new worker once all later stages have ended, and has the call repeated."""
     SCRIPT = enum.auto()
     """Gathers the workers of a script that was written for one process, before any later stage communicates."""
     CHECKPOINTS = enum.auto()
@@ -63,8 +65,13 @@ class Participant:
     def step_runs(self) -> None:
         """Runs after the callbacks' `on_train_batch_begin`."""
 
-    def step_abandoned(self, lost: str) -> None:
-        """Runs if the loss of a task has ended a step before it changed anything. The loop then raises the error."""
+    def step_abandoned(self, lost: str) -> bool:
+        """Runs if the loss of a task has ended a step before it changed anything.
+
+        Returns:
+            Whether the step can be repeated without that task. Otherwise the loop raises the error.
+        """
+        return False
 
     def step_ended(self) -> None:
         """Runs after the callbacks' `on_train_batch_end`."""

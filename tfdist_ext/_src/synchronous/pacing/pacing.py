@@ -61,16 +61,18 @@ class Pacing:
             self._paces[method] = Pace(self, self._extended, method)
         return self._paces[method]
 
-    def new_input(self) -> LiveShares | None:
+    def new_input(self, *, trains: bool = False) -> LiveShares | None:
         """Returns the shares for the input of a Keras loop, or None if they are always even."""
         request = self.request
         if request.why_even:
             self.note_even(request.why_even)
-        if not request.may_be_uneven:
-            return None
-        live = LiveShares(self._extended, self.base, is_constant=not request.measures)
         has_gpus = local_devices.num_gpus_among(self._extended.worker_devices) > 0
-        if request.measures and compat.is_op_determinism_enabled():
+        is_repeatable = trains and request.may_lose_a_worker and not has_gpus
+        if not (request.may_be_uneven or is_repeatable):
+            return None
+        live = LiveShares(self._extended, self.base, is_constant=not (request.measures or is_repeatable))
+        live.keeps_batch = is_repeatable
+        if not live.is_constant and compat.is_op_determinism_enabled():
             live.keep_even("op determinism is enabled")
         elif has_gpus and not request.is_explicit:
             live.keep_even("a larger share could exhaust a GPU's memory")
@@ -164,6 +166,11 @@ class Pace:
     def is_followed(self) -> bool:
         """Whether the loop's input can have uneven shares."""
         return self.live is not None and self.live.why_even is None
+
+    @property
+    def can_repeat(self) -> bool:
+        """Whether the loop's input keeps the latest batch, for a step with other shares."""
+        return self.live is not None and self.is_followed and self.live.keeper is not None
 
     def in_loop(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context for a Keras loop, after which the input of an enclosing one counts again."""

@@ -45,12 +45,14 @@ class Request:
         measures: Whether the shares follow the workers' speed. It is the same on all workers.
         is_explicit: Whether the user has asked for shares that may be uneven.
         why_even: Why the default does not measure, if the workers are on several hosts.
+        may_lose_a_worker: Whether training continues without a worker until it is replaced.
     """
 
     weights: tuple[int, ...] | None = None
     measures: bool = False
     is_explicit: bool = False
     why_even: str | None = None
+    may_lose_a_worker: bool = False
 
     @property
     def may_be_uneven(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 import keras
 import tensorflow as tf
 
-from tfdist_ext._src.base import compat
+from tfdist_ext._src.base import compat, errors
 from tfdist_ext._src.data.replicas import replica_values
 from tfdist_ext._src.data.replicas.distributed_iterator import DistributedIterator
 from tfdist_ext._src.synchronous.steps.planner import NeedsStaticBatches, Planner
@@ -80,7 +80,11 @@ class FirstBatches(compat.FunctionGroup):
         """Runs an execution one batch at a time, through iterators for which the trace of `iterator` serves."""
         function = self.functions.get(key) or self._create()
         with self._offering(batch, may_ask=True):
-            logs = function(iterator.over(batch))
+            try:
+                logs = function(iterator.over(batch))
+            except errors.PeerLostError:  # The trace is complete, and serves once the worker is back.
+                self.functions[key] = function
+                raise
         self.functions[key] = function
         for batch in itertools.islice(iterator, self._model.steps_per_execution - 1):
             logs = function(iterator.over(batch))

@@ -45,6 +45,7 @@ class Step(DistributedStep):
         planner: What finds the plan.
         marks: The times of the latest trace.
         commits_last: Whether all traces change state only after their last collective.
+        graph: That of the latest trace, if each trace can repeat its batch with any shares.
     """
 
     method: str
@@ -54,7 +55,8 @@ class Step(DistributedStep):
         self.model, self._clock = model, clock
         self.plan = StepPlan(f"`{self.method}` of model `{model.name}`")
         self.marks = step_clock.StepMarks()
-        self.commits_last = True
+        self.commits_last = self._takes_any_shares = True
+        self.graph: tf.Graph | None = None
         self.planner = Planner(model, self.method)
         self._reported: Verdict | None = None
 
@@ -90,6 +92,8 @@ class Step(DistributedStep):
         pace = extended.pacing.of(self.method)
         began, data = (None, data) if pace.meter is None else pace.meter.begin_on(data)
         run = self._capture(strategy, step_batches.as_replica_batches(strategy, data))
+        self._takes_any_shares &= pace.can_repeat and _why_even(run) is None
+        self.graph = tf.compat.v1.get_default_graph() if self._takes_any_shares else None
         marks.after(run.values)
         sums = self._sum(run) if began is None else self._sum_with_times(run, pace, began)
         marks.after(sums)
@@ -112,9 +116,8 @@ class Step(DistributedStep):
 
     def _sum_with_times(self, run: ReplicaRun, pace: pacing.Pace, began: tf.Tensor) -> list[list[Value]]:
         assert pace.meter is not None
-        is_static = run.plan.verdict.needs_static_shapes or not run.batch.may_be_empty
-        why_even = pacing.obstacle_in(run.plan.verdict, is_static and not tf.executing_eagerly())
-        describe = functools.partial(pace.report, compiles=xla.is_requested(self.model), why_even=why_even)
+        compiles = xla.is_requested(self.model)
+        describe = functools.partial(pace.report, compiles=compiles, why_even=_why_even(run))
         *sums, times = self._sum(run, pace.meter.report(began, run.batch.rows, run.values, describe))
         pace.meter.keep(times[0])
         return sums
@@ -253,6 +256,11 @@ class PredictStep(Step):
         if run.packing.updates:
             self._commit(extended, run.packing, self._sum(run))
         return tf.nest.pack_sequence_as(run.structure, outputs)
+
+
+def _why_even(run: ReplicaRun) -> str | None:
+    is_static = run.plan.verdict.needs_static_shapes or not run.batch.may_be_empty
+    return pacing.obstacle_in(run.plan.verdict, is_static and not tf.executing_eagerly())
 
 
 def _after_all(sums: Sequence[Sequence[Value]]) -> tf.Operation:
