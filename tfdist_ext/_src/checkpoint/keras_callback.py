@@ -7,6 +7,7 @@ callback or every callback has run: around `on_train_begin` and `on_train_end`, 
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import copy
 import functools
@@ -81,6 +82,22 @@ class CheckpointCallback(ParticipatingCallback):
             )
 
 
+class Interim(abc.ABC):
+    """Lets the survivors train until a lost worker is replaced. `may_train` says whether this one can run a step."""
+
+    @abc.abstractmethod
+    def begin(self, lost: str, *, may_train: bool) -> bool:
+        """Returns whether training continues after a loss within an epoch, whose step is saved."""
+
+    @abc.abstractmethod
+    def continues(self, *, may_train: bool) -> bool:
+        """Returns whether it continues after another step."""
+
+    @abc.abstractmethod
+    def end(self, step: int, *, has_step_begun: bool) -> None:
+        """Runs when it does not continue, if the current step is saved. `fit` then raises the loss."""
+
+
 class CheckpointedFit(Participant):
     """The part of a `CheckpointCallback` in one `fit`.
 
@@ -93,12 +110,15 @@ class CheckpointedFit(Participant):
         states_class: Saves the other callbacks.
         resumes_in_process: Whether a call that raised is resumed when it is repeated, and a callback's interrupt saves.
         is_matched: See `Fit`.
+        interim: What follows the loss of a worker, or None to raise at once.
     """
 
     stage = Stage.CHECKPOINTS
     states_class: type[CallbackStates] = CallbackStates
     resumes_in_process = True
     is_matched = False
+    interim: Interim | None = None
+    _lost: str | None = None
     _interrupts: Interrupts
     _start: FitStart
     _reading: EpochReading
@@ -193,16 +213,47 @@ class CheckpointedFit(Participant):
 
     def _save(self, step: int, logs: Logs = None, *, always: bool = False) -> None:
         """Saves if that is due, and acts on signals. Requires that every callback has processed the last step."""
+        if self._lost is not None:
+            return self._continue_without(self._lost, step)
         try:
             if not self._manager.save_if_due(step, logs):
                 if not always:
                     return
                 self._manager.save(step, logs)
         except errors.PeerLostError as error:
-            self._survivor.save(error.task, logs, has_step_begun=False)
-            raise
+            if not self._survive(error.task, logs, has_step_begun=False):
+                raise
         if len(self._manager.participants.task_names) == 1:  # Several workers must first agree on a step.
             self._manager.raise_if_interrupted()
+
+    def _survive(self, lost: str, logs: Logs = None, *, has_step_begun: bool) -> bool:
+        """Saves without a worker, and returns whether training continues."""
+        is_saved = self._survivor.save(lost, logs, has_step_begun=has_step_begun)
+        if self.interim is None or not is_saved or not self.state.batch or self.is_stopping:
+            return False
+        if self.interim.begin(lost, may_train=self._may_train):
+            self._lost = lost
+        elif not self.is_stopping:
+            self.interim.end(self.state.step, has_step_begun=has_step_begun)
+        return self._lost is not None
+
+    def _continue_without(self, lost: str, step: int) -> None:
+        assert self.interim is not None
+        self.state.step = step
+        if not self.interim.continues(may_train=self._may_train):
+            if self._survivor.save(lost, has_step_begun=False) and not self.is_stopping:
+                self.interim.end(step, has_step_begun=False)
+            raise savable(self.state.strategy).process_group.last_failure
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether SIGTERM or Ctrl-C has been deferred."""
+        return self._manager.stop.received or self._manager.stop.is_interrupted
+
+    @property
+    def _may_train(self) -> bool:
+        """The end of an epoch needs all workers."""
+        return not (self.is_near_end_of_epoch() or self.is_stopping)
 
     def settings(self) -> Settings:
         """Returns the settings with which the call starts."""
@@ -245,10 +296,9 @@ class CheckpointedFit(Participant):
         if not self._has_stepped:
             self._start.step_runs()
 
-    def step_abandoned(self, lost: str) -> None:
+    def step_abandoned(self, lost: str) -> bool:
         """Saves the previous step. The first one of an epoch has begun a pass that no checkpoint can describe."""
-        if self.state.batch:
-            self._survivor.save(lost, has_step_begun=True)
+        return self.state.batch > 0 and self._lost is None and self._survive(lost, has_step_begun=True)
 
     def is_protected(self) -> bool:
         """Returns whether the other workers would keep the current step if one were lost now."""

@@ -115,18 +115,20 @@ class Survivor:
         """Returns whether this worker could save the state of all workers after a loss in the next step."""
         return self._streams_of_all() is not None
 
-    def save(self, lost: str, metrics: Logs = None, *, has_step_begun: bool) -> None:
+    def save(self, lost: str, metrics: Logs = None, *, has_step_begun: bool) -> bool:
         """Saves the current step, if that is possible and this worker's duty. A failure is only logged.
 
         Args:
             lost: The task that was lost.
             metrics: The logs of the epoch that has just ended.
             has_step_begun: See `SavedState`.
+
+        Returns:
+            Whether it is possible.
         """
         streams, workers = self._streams_of_all(), self._workers
-        self._are_callbacks_equal = False
         if streams is None or not self._is_responsible(lost):
-            return
+            return streams is not None
         step = self.state.step
         logging.warning("%s %d, because %s was lost.", process_exit.SAVING_ALONE, step, lost or "a worker")
         with contextlib.suppress(errors.TfdistError):  # A save of all workers may have been interrupted.
@@ -142,6 +144,7 @@ class Survivor:
             logging.error("Step %d was not saved, so a restart repeats earlier steps: %s", step, error)
         finally:
             owner_lock.give_back(self.directory.path, id(self))
+        return True
 
     @property
     def _name(self) -> str:

@@ -106,6 +106,11 @@ def calls_so_far(state: TrainingState, directory: str) -> FitCalls:
     return latest.calls if latest and not state.fit and latest.calls.ahead is not None else state.calls
 
 
+def forget(model: keras.Model) -> None:
+    """Makes the next call on a model its first, as in a new process."""
+    _latest.pop(model, None)
+
+
 def sample_of_weights(model: keras.Model) -> list[str]:
     """Returns fingerprints of the optimizer's scalars, such as the learning rate, and of a few small weights."""
     scalars = [

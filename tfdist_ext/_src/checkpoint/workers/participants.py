@@ -187,6 +187,11 @@ class StockGroup(_WithoutFlag):
         return self._strategy.num_replicas_in_sync // len(self.task_names)
 
 
+def start_over(process_group: object) -> None:
+    """Numbers the managers of a group from the beginning, because it has a new worker."""
+    _numbers.pop(process_group, None)
+
+
 def of_strategy(strategy) -> Participants:
     """Returns who saves together under a strategy.
 

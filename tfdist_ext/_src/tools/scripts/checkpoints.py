@@ -24,12 +24,14 @@ from tfdist_ext._src.checkpoint.copies.second_copy import SecondCopy
 from tfdist_ext._src.checkpoint.format import layout
 from tfdist_ext._src.checkpoint.keras_callback import CheckpointCallback
 from tfdist_ext._src.checkpoint.policies.save_policies import EverySeconds, EverySteps, SavePolicy
+from tfdist_ext._src.checkpoint.resume import earlier_calls
 from tfdist_ext._src.checkpoint.state.python_objects import reshuffles
 from tfdist_ext._src.checkpoint.stock import files
 from tfdist_ext._src.checkpoint.stores.opening import open_directory
 from tfdist_ext._src.checkpoint.tensors import names
 from tfdist_ext._src.checkpoint.workers import participants
 from tfdist_ext._src.cluster.discovery.resolver import resolve
+from tfdist_ext._src.collectives.stand_in import StandIn
 from tfdist_ext._src.step.keras import trainer
 from tfdist_ext._src.step.loop import loop as loops
 from tfdist_ext._src.step.loop.callbacks import CallbackListener, nested
@@ -39,6 +41,7 @@ from tfdist_ext._src.tools.scripts.model_checkpoints import ModelCheckpoints, Wa
 
 _SEED_EACH = "seed each by its index, with `keras.utils.set_random_seed(index)` before its first random draw"
 _ATTRIBUTE = "_tfdist_ext_checkpoints"
+_REPEATED = object()
 _script: _Script | None = None
 
 
@@ -91,6 +94,14 @@ def collect(strategy: tf.distribute.Strategy, directory: str) -> SecondCopy | No
     return second_copy if second_copy.is_possible else None
 
 
+def start_over(model: keras.Model) -> None:
+    """Makes the script's first `fit` resume as after a restart when it is called again. Runs on every worker."""
+    assert _script is not None
+    participants.start_over(model.distribute_strategy.process_group)
+    earlier_calls.forget(model)
+    _script.start_over(model)
+
+
 @functools.cache
 def _install() -> None:
     trainer.join_every_loop(lambda loop: () if _script is None else _script.participants(loop))
@@ -113,8 +124,16 @@ class _Script:
         # Setting TensorFlow's seed replaces this object.
         self._seeds = compat.operation_seeds()
 
+    def start_over(self, model: keras.Model) -> None:
+        """See the function."""
+        self.second_copy, self._folders, self._taken = None, {}, []
+        if _ATTRIBUTE in vars(model):
+            vars(model)[_ATTRIBUTE] = _REPEATED, vars(model)[_ATTRIBUTE][1]
+
     def participants(self, loop: loops.Loop) -> list[Participant]:
         """Returns what takes part in a loop that is about to start."""
+        if isinstance(savable(loop.strategy).process_group, StandIn):
+            return []
         if loop.kind not in ("fit", "train_on_batch"):
             if loop.is_within_fit and not loop.is_validation and reshuffles(loop.arguments.get("x")):
                 self.warnings.once(
@@ -151,6 +170,8 @@ class _Script:
             place = call_place.describe(self._num_outer_frames)
             task = _lone_task(model)
             identity = model_identity.describe(model, arguments, callbacks, place, self._directory)
+            earlier = checkpoints if owner is _REPEATED else None
+            identity = (earlier and earlier.identity) or identity  # Training has changed the initial weights.
             strategy = model.distribute_strategy
             is_alone = len(participants.of_strategy(strategy).task_names) == 1
             is_alone = is_alone and savable(strategy).serving_tasks is None
@@ -163,6 +184,8 @@ class _Script:
                 model, self._directory, layout.model_folder(choice.number, task), self._policy, self.warnings,
                 None if choice.kind == "unverified" else identity, self._incremental, self._first_seed,
             )  # fmt: skip
+            if earlier is not None:
+                checkpoints.manager.state.callback_baselines = earlier.manager.state.callback_baselines
             if self.second_copy is not None and not is_alone:
                 checkpoints.manager.second_copy = self.second_copy
             vars(model)[_ATTRIBUTE] = self, checkpoints

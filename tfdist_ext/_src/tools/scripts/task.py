@@ -14,6 +14,7 @@ from tfdist_ext._src.base import process_exit
 from tfdist_ext._src.checkpoint.copies.second_copy import SecondCopy
 from tfdist_ext._src.cluster import environment
 from tfdist_ext._src.cluster.checks import program
+from tfdist_ext._src.cluster.lifecycle import elastic_launch
 from tfdist_ext._src.cluster.specification import ClusterSpecification
 from tfdist_ext._src.collectives import lines
 from tfdist_ext._src.step.keras import trainer
@@ -22,6 +23,7 @@ from tfdist_ext._src.synchronous import process_groups
 from tfdist_ext._src.tools.scripts import (
     checkpoints,
     own_strategies,
+    replacement,
     seeds,
     shared_warnings,
     standard_input,
@@ -89,6 +91,24 @@ class Task:
             match_single_device=request.match_single_device,
             variable_partitioner=partitioner,
         )
+        place = elastic_launch.replaced()
+        seed = self._start_run(strategy) if place is None else place["seed"]
+        self._whole = whole_script.WholeScript(
+            strategy, seed, takes_turns=request.takes_turns, checkpoints=request.checkpoints
+        )
+        shared_warnings.compare_warnings(whole_script.fixed_group(strategy))
+        turns, is_offered = self._whole.turns, environment.variable(environment.REPLACEMENT)
+        # The survivors divide batches in another way, which fixed shares rule out.
+        is_exact = request.shares in (None, "auto") and request.match_single_device
+        is_sharded = request.shard_optimizer or request.shard_weights or request.shard_tables
+        if is_offered and is_exact and not is_sharded and turns and request.checkpoints is not None:
+            replacement.Replacements(strategy, turns, seed)
+        self._whole.enter_scope()
+        seeds.set_everywhere(seed)
+
+    def _start_run(self, strategy: tf.distribute.Strategy) -> int:
+        """Collects the checkpoints, and returns the seed."""
+        request, cluster = self._request, self._cluster
         if request.checkpoints is not None:
             self._second_copy = checkpoints.collect(strategy, request.checkpoints)  # With the seed.
         seed = seeds.agree(
@@ -99,12 +119,7 @@ class Task:
         )
         if cluster.is_chief:
             sys.stderr.write(f"[tfdist-ext] {_describe(strategy, cluster)}, --seed {seed}\n")
-        self._whole = whole_script.WholeScript(
-            strategy, seed, takes_turns=request.takes_turns, checkpoints=request.checkpoints
-        )
-        shared_warnings.compare_warnings(whole_script.fixed_group(strategy))
-        self._whole.enter_scope()
-        seeds.set_everywhere(seed)
+        return seed
 
     def run(self) -> None:
         """Runs the script. Its exception or `SystemExit` passes through."""

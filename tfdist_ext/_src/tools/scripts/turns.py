@@ -29,6 +29,7 @@ from tfdist_ext._src.cluster import environment
 from tfdist_ext._src.cluster.lifecycle import task_exit
 from tfdist_ext._src.collectives.future import StreamAbandoned
 from tfdist_ext._src.collectives.process_group import ProcessGroup
+from tfdist_ext._src.collectives.stand_in import StandIn
 from tfdist_ext._src.synchronous import leader_first
 from tfdist_ext._src.tools.scripts import turn_order
 from tfdist_ext._src.tools.scripts.files import call_sites, installation, ranks, transfer
@@ -57,13 +58,15 @@ class Turns:
     Attributes:
         files: This worker's files.
         is_in_callbacks: Whether `in_callbacks` is running.
+        has_changed_files: Whether the script has done more than create directories outside of callbacks.
     """
 
     def __init__(self, group: ProcessGroup):
         self._group = group
         self._lock = threading.RLock()
         self._is_in_loop = self.is_in_callbacks = False
-        self._is_apart = self._is_pending = self._is_over = self._has_settled = False
+        self._is_apart = self._is_pending = self._has_settled = self.has_changed_files = False
+        self._is_over = isinstance(group, StandIn)
         self._running: list[int] = []
         self._done: set[int] = set()
         self._causes: set[str] = set()
@@ -74,6 +77,12 @@ class Turns:
         process_exit.register(process_exit.Stage.CLOSE, self.files.close)
         leader_first.contexts.append(functools.partial(self.files.within, "direct"))
         group.observers.append(self)
+
+    def start_over(self) -> None:
+        """Resumes the turns between two stretches, once the group has a new worker. All workers call it."""
+        with observing(False):
+            self._is_over, self._running = False, []
+            self.files.disks = Disks.discover(self._group.rank, self._gather)
 
     def part(self) -> None:
         """Starts a stretch, and returns when it is this worker's turn. All workers call it at the same point."""
@@ -117,6 +126,7 @@ class Turns:
             report: dict[str, Any] = {"changed": bool(has_written or record or self.files.overlay)}
             report["cause"] = cause
             if record is not None:
+                report["has_files"] = not (self.is_in_callbacks or all(map(os.path.isdir, record["changed"])))
                 report.update(record=record, sizes=transfer.needed_elsewhere(self.files, record))
             self._exchange(report)
             while self._is_apart:
@@ -145,6 +155,7 @@ class Turns:
                 self._records[rank] = report["record"]
                 broadcast = functools.partial(self._broadcast, rank)
                 transfer.distribute(self.files, rank, report["record"], report["sizes"], broadcast)
+        self.has_changed_files |= any(report.get("has_files") for report in reports)
         self._has_settled |= any(report.get("changed") is False for report in reports)
         self._causes.update(report["cause"] for report in reports if "cause" in report)
         self._done.update(self._running)

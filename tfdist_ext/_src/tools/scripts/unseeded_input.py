@@ -56,7 +56,7 @@ def _reading_line() -> tuple[str, int] | None:
 
 def _count(loop: loops.Loop) -> tuple[()]:
     # Calls inside a callback are not repeated by a run that resumes.
-    if loop.strategy is not None and not any(loops.running()):
+    if loop.strategy is not None and not (loop.is_repeated or any(loops.running())):
         generated_seed.begin_call(loop.kind)
     return ()
 

@@ -32,6 +32,7 @@ def open_file(view: View, place: Place, access: Access, run: Run, *, needs_name:
     """Makes a call that opens a file. With `needs_name`, a substitute stays linked until the end of the turn."""
     if place.role is Role.DIRECT:
         return run(place.present)
+    view.has_written |= access is not Access.READ
     if place.role is Role.FIRST:
         return (
             _read_first(view, place, run) if access is Access.READ else _write_first(view, place, access, run)

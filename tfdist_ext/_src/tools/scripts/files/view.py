@@ -103,6 +103,7 @@ class View:
         state: Has "turn", "alone", "loop", "direct", "leaving" and "failure" while these apply.
         temporaries: The paths that `tempfile` has created for this worker.
         has_left_real_directories: Whether the working directory has been in the overlay.
+        has_written: Whether the script has opened a file for writing.
         substitutes: The substitute of each series; see `opening`.
         discarded: For each path, what a script that reads its rank has written to it in this turn without effect.
     """
@@ -115,7 +116,7 @@ class View:
         self.before_end: list[Callable[[], object]] = []
         self._records, self._own = scratch.table("records"), scratch.table("own paths")
         self._replays: dict[int, Replay] = {}
-        self.has_left_real_directories = False
+        self.has_left_real_directories = self.has_written = False
         self._num_turns = 0
 
     @property
