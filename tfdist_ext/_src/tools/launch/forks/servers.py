@@ -22,6 +22,7 @@ _OF_ONE_TASK = (
     environment.TF_CONFIG,
     environment.RESTART_COUNT,
     environment.ELASTIC_MODE_FILE,
+    environment.REPLACEMENT,
     completion.COMPLETION_FILE,
     gpus.VISIBLE_DEVICES,
     gpus.SHARE,

@@ -15,6 +15,7 @@ from tfdist_ext._src.tools.launch.supervision.decisions import Rules
 from tfdist_ext._src.tools.launch.supervision.elastic_decisions import WorkerRange
 from tfdist_ext._src.tools.launch.supervision.elastic_supervisor import ElasticSupervisor, Hosts
 from tfdist_ext._src.tools.launch.supervision.output import say
+from tfdist_ext._src.tools.launch.supervision.replacing import ReplacingSupervisor
 from tfdist_ext._src.tools.launch.supervision.restarts import RestartRules
 from tfdist_ext._src.tools.launch.supervision.supervisor import StartTask, Supervisor
 
@@ -98,9 +99,11 @@ class Supervision:
             "cpus_of": job.cpus_of,
             "as_one_process": self.as_one_process,
         }
-        if self.bounds is None:
-            return Supervisor(job.command, job.plan, **options)
-        return ElasticSupervisor(job.command, job, shape=self.shape, bounds=self.bounds, **options)
+        if self.bounds is not None:
+            return ElasticSupervisor(job.command, job, shape=self.shape, bounds=self.bounds, **options)
+        if self.as_one_process and self.restart_rules.max_restarts and not self.shape.num_ps:
+            return ReplacingSupervisor(job.command, job, shape=self.shape, **options)
+        return Supervisor(job.command, job.plan, **options)
 
     def _report(self) -> None:
         try:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self
 
+from tfdist_ext._src.cluster.environment import REPLACEMENT
 from tfdist_ext._src.cluster.lifecycle import elastic_launch
 from tfdist_ext._src.cluster.specification import Task
 from tfdist_ext._src.tools.launch.jobs.plan import HOST, JobShape, cluster_variables, tasks_with_address
@@ -180,7 +181,8 @@ class SshJob:
     def __call__(self, task: Task, environment: Mapping[str, str], **connections: Any) -> RemoteTask:
         """Starts a task; see `StartTask`."""
         name, started = self._placed[task], RemoteTask(next(self._numbers), str(task), **connections)
-        announces = self._min_workers is not None and not self._shape.num_ps and task.type != "evaluator"
+        restarts_alone = self._min_workers is not None or REPLACEMENT in environment
+        announces = restarts_alone and not self._shape.num_ps and task.type != "evaluator"
         self.hosts[name].start(
             started,
             task=(task.type, task.index),
@@ -195,7 +197,8 @@ class SshJob:
         self, shape: JobShape, restart_count: int, lost: Sequence[Task]
     ) -> dict[Task, dict[str, str]]:
         """See `Hosts`. Disconnected hosts are left out, as long as enough workers remain."""
-        assert self._min_workers is not None
+        if self._min_workers is None:
+            return self.plan(restart_count)
         is_down = [not self.hosts[name].is_connected for name in self._slots]
         suspects = {self._placed[task] for task in lost}
         count = min(shape.num_trainers, max(self._min_workers, is_down.count(False)))

@@ -183,7 +183,7 @@ class OneProcessConsole(Console):
 
     def attachment(self, name: str) -> Attachment:
         """See `Console`. One channel for both streams keeps their order where the user sees them together."""
-        is_leader = name == self.leader
+        is_leader = name == self._first_leader
         may_lead = is_leader or self._can_change_leader
         return Attachment(
             take=lambda descriptor, data: self._take(name, descriptor, data),
@@ -207,7 +207,7 @@ class OneProcessConsole(Console):
             self.leader = _LAUNCHER  # No task leads until one announces it.
 
     def _take(self, name: str, descriptor: int, data: bytes) -> bool:
-        if descriptor == 1 and elastic_launch.LEADER_MARK in data:
+        if elastic_launch.LEADER_MARK in data:
             before, _, data = data.rpartition(elastic_launch.LEADER_MARK)
             self._take(name, descriptor, before.replace(elastic_launch.LEADER_MARK, b""))
             with self._lock:

@@ -106,6 +106,17 @@ class GroupRestarts:
         self.num_attempts += 1
         return self.num_attempts - 1
 
+    def take(self) -> int | None:
+        """Uses up a restart for a single task, and returns its number. Returns None if none is left."""
+        if self._num_counted >= self._rules.max_restarts:
+            return None
+        self._num_counted += 1
+        return self._num_counted
+
+    def give_back(self) -> None:
+        """Undoes `take`."""
+        self._num_counted -= 1
+
     def attempt_failed(
         self, failed: FailedAttempt, *, interrupted: bool, final_reason: str | None = None
     ) -> float | None:

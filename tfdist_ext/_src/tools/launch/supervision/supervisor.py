@@ -40,7 +40,9 @@ _LONGEST_WAIT_SECONDS = 0.5
 
 
 @dataclasses.dataclass(frozen=True)
-class _Exited:
+class Exited:
+    """A task has ended, with its code as `subprocess` gives it."""
+
     task: Task
     code: int
 
@@ -105,12 +107,12 @@ class Supervisor:
         self._command = command
         self._plan = plan
         self._cpus_of = cpus_of
-        self._rules = rules
+        self._rules, self._restarts_of_a_task = rules, rules.worker_restarts
         self._restarts = GroupRestarts(restart_rules or RestartRules())
         self._log_dir = log_dir
         self._names = dict(names or {})
         # SimpleQueue, because its put may be called from a signal handler while get waits.
-        self._events: queue.SimpleQueue[_Exited | _Interrupted] = queue.SimpleQueue()
+        self._events: queue.SimpleQueue[Exited | _Interrupted] = queue.SimpleQueue()
         self._children: dict[Task, RunningTask] = {}
         self._has_lost_logs = False
         self._exits = ExitOrder()
@@ -235,7 +237,7 @@ class Supervisor:
         environment = self._environments[task]
 
         def on_exit(code: int) -> None:
-            self._events.put(_Exited(task, code))
+            self._events.put(Exited(task, code))
 
         if callable(self._command):
             self._children[task] = self._command(
@@ -260,7 +262,7 @@ class Supervisor:
             forks=self._forks,
         )
 
-    def _next_event(self, deadline: float | None) -> _Exited | _Interrupted | None:
+    def _next_event(self, deadline: float | None) -> Exited | _Interrupted | None:
         """Waits for an event; None if there was none before the deadline."""
         while True:
             rest = _LONGEST_WAIT_SECONDS if deadline is None else deadline - time.monotonic()
@@ -289,7 +291,7 @@ class Supervisor:
             self._console.tick()
         return self._timed_out() if deadline is not None and time.monotonic() >= deadline else []
 
-    def _blame(self, exited: _Exited) -> Blame:
+    def _blame(self, exited: Exited) -> Blame:
         if exited.code <= 0 or self._decisions.phase is not Phase.TRAINING:
             return Blame.CAUSE
         self._children[exited.task].join_output(_OUTPUT_SECONDS)
@@ -326,7 +328,7 @@ class Supervisor:
             )
         for action in actions:
             if isinstance(action, Restart):
-                counted = f"restart {action.attempt} of {self._rules.worker_restarts}"
+                counted = f"restart {action.attempt} of {self._restarts_of_a_task}"
                 times = "not counted" if action.attempt is None else counted
                 self._say(f"{self._name(task)} {ending(code)}; restarting it alone ({times})")
         if task in self._decisions.retired:
