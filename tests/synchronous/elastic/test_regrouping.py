@@ -155,6 +155,7 @@ def test_a_frozen_leader_is_dropped_and_joins_again_in_its_process(tmp_path, ref
     assert workers.saved_steps()[-1] == STEPS
 
 
+@pytest.mark.full
 def test_sigterm_ends_one_worker_with_a_checkpoint_and_then_a_waiting_one(tmp_path):
     faults = {"worker:0 step 17": "SIGTERM"}
     with Workers(tmp_path, 2, **STANDARD, elastic={"min_workers": 2}, faults=faults) as workers:

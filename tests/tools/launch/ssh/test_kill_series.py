@@ -92,3 +92,48 @@ def test_a_series_of_kills_changes_nothing(flags, tmp_path):
     alone = [sys.executable, "-c", "import keras; keras.utils.set_random_seed(1); import train"]
     with contextlib.closing(jobs.Job(subprocess.Popen(alone, cwd=tmp_path, **jobs.OUTPUT))) as plain:
         np.testing.assert_allclose(result_of(second), result_of(plain.wait()), rtol=0, atol=1e-9)
+
+
+REPLACED = """
+import json, os, socket
+
+import keras
+import numpy as np
+
+keras.config.set_floatx("float64")
+keras.config.set_dtype_policy("float64")
+last_step = {"one": 25, "three": 45}.get(socket.gethostname()) if "TF_CONFIG" in os.environ else None
+
+
+def fail(batch, logs):
+    if int(model.optimizer.iterations) == last_step:
+        os.kill(os.getpid(), 9)
+
+
+x = np.random.normal(size=(240, 4))
+layers = keras.layers
+model = keras.Sequential([keras.Input((4,)), layers.Dense(16, "tanh"), layers.Dropout(0.2), layers.Dense(1)])
+model.compile(keras.optimizers.SGD(0.0625, momentum=0.5), "mse")
+callbacks = [keras.callbacks.LambdaCallback(on_train_batch_end=fail), keras.callbacks.CSVLogger("log.csv")]
+model.fit(x, np.sin(x).sum(axis=1), 12, epochs=3, verbose=2, validation_split=0.05, callbacks=callbacks)
+print("RESULT", json.dumps(np.concatenate([one.ravel() for one in model.get_weights()]).tolist()))
+"""
+
+
+def test_killed_workers_are_replaced_on_their_hosts(tmp_path):
+    flags = ["--seed", "1", "--checkpoints", "run", "--max-restarts", "2", "--report", "report"]
+    command = ["tfdist-ext", "train", "--hosts", ",".join(HOSTS), "--copy", *flags, "train.py"]
+    with ssh_lab.SshLab(["desk", *HOSTS]) as lab:
+        (project := lab.disk("desk") / "project").mkdir()
+        (project / "train.py").write_text(REPLACED)
+        with contextlib.closing(jobs.Job(lab.start("desk", command, "project", **jobs.OUTPUT))) as job:
+            job.wait()
+        print(job.text)
+        rows = (project / "log.csv").read_text().splitlines()
+        assert [row.partition(",")[0] for row in rows] == ["epoch", "0", "1", "2"]
+        assert (project / "report/report.html").exists()
+    assert job.text.count("restarting it alone") == 2 and "restarting all tasks" not in job.text
+    (tmp_path / "train.py").write_text(REPLACED)
+    alone = [sys.executable, "-c", "import keras; keras.utils.set_random_seed(1); import train"]
+    with contextlib.closing(jobs.Job(subprocess.Popen(alone, cwd=tmp_path, **jobs.OUTPUT))) as plain:
+        np.testing.assert_allclose(result_of(job), result_of(plain.wait()), rtol=0, atol=1e-9)

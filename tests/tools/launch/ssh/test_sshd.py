@@ -166,7 +166,8 @@ def test_a_job_resumes_after_a_kill_and_a_second_run_trains_nothing(site, one_pr
         site.lab.boot("two")
     (tmp_path / "go").touch()
     assert_equal(job.wait(), one_process)
-    assert "attempt" in job.text and ("lost the connection to two" in job.text) == (victim == "host")
+    assert ("attempt" if victim == "host" else "was killed by SIGKILL") in job.text
+    assert ("lost the connection to two" in job.text) == (victim == "host")
     again = site.train(*flags, arguments=["--pause", tmp_path / "go"]).wait()
     assert_equal(again, one_process)
     assert "Epoch 1/3" not in again.text
@@ -204,7 +205,16 @@ def test_large_gradients_resume_bit_for_bit_and_survive_a_lost_worker_in_an_elas
     (site.project / "train.py").write_text(SCRIPT.replace('layers.Dense(16, "relu")', wide))
     hosts = ["--hosts", "one:2,two:2"]
     whole = result_of(site.train(*hosts).wait())
-    resuming = ["--checkpoints", "run-1", "--checkpoint-every", "5", "--max-restarts", "1"]
+    resuming = [
+        "--shares",
+        "even",
+        "--checkpoints",
+        "run-1",
+        "--checkpoint-every",
+        "5",
+        "--max-restarts",
+        "1",
+    ]
     for name, flags, tolerance in (("resumed", resuming, 0), ("elastic", ["--elastic", "3:4"], 1e-6)):
         job = site.train(*hosts, *flags, arguments=["--pause", tmp_path / name])
         job.until("paused")
