@@ -3,7 +3,8 @@
     python -m benchmarks.recovery --torch-python PYTHON [--parts failures healthy start fits] [--json PATH]
 
 `failures` runs three workers that save every 100 steps, and kills one task after step 170. The pause lasts until the
-next step, and the loss until the job has passed the step of the kill.
+next step, and the loss until the job has passed the step of the kill. The delay is how much later the job reaches its
+last step than it would have at its speed before the kill.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ _INTERVAL, _KILLED_AFTER, _DEADLINE_SECONDS = "100", 170, 900
 _JOBS = {
     "follower": ("--workers 3", "residual", "worker:1"),
     "leader": ("--workers 3", "residual", "worker:0"),
+    "follower, all restart": ("--workers 3 --shares even", "residual", "worker:1"),
     "follower, --elastic": ("--elastic 2:3", "residual", "worker:1"),
     "leader, --elastic": ("--elastic 2:3", "residual", "worker:0"),
     "sharded table": ("--workers 3 --shard-tables", "tables", "worker:1"),
@@ -42,14 +44,15 @@ _JOBS = {
 Row = dict[str, Any]
 
 
-def summarize(steps: Sequence[tuple[float, int]]) -> dict[str, float]:
-    """Returns the figures of a job, given the seconds since the kill and the number of each later step."""
+def summarize(steps: Sequence[tuple[float, int]], step_seconds: float) -> dict[str, float]:
+    """Returns the figures of a job, given the time since the kill and the number of each later step, and its pace."""
     # A survivor may still report the step that was running.
     is_late = len(steps) > 1 and steps[0][1] == _KILLED_AFTER + 1 and steps[1][0] > 2 * steps[0][0] + 0.5
     resumed = steps[is_late:]
     return {
         "pause_seconds": resumed[0][0],
         "lost_seconds": next(seconds for seconds, step in resumed if step > _KILLED_AFTER + 1),
+        "delay_seconds": steps[-1][0] - (steps[-1][1] - _KILLED_AFTER) * step_seconds,
         "repeated_steps": max(0, _KILLED_AFTER + 1 - resumed[0][1]),
     }
 
@@ -60,7 +63,7 @@ def _task_of(variables: Mapping[str, str]) -> str:
 
 
 def _with_a_kill(command: Sequence[str], victim: str) -> dict[str, float]:
-    output, steps, killed_at = [], [], None
+    output, steps, killed_at, healthy = [], [], None, []
     with (
         tempfile.TemporaryDirectory() as folder,
         subprocess.Popen(
@@ -74,13 +77,15 @@ def _with_a_kill(command: Sequence[str], victim: str) -> dict[str, float]:
                 continue
             if killed_at is not None:
                 steps.append((time.monotonic() - killed_at, int(found[1])))
-            elif int(found[1]) == _KILLED_AFTER:
+                continue
+            healthy.append(time.monotonic())
+            if int(found[1]) == _KILLED_AFTER:
                 tasks = psutil.Process(job.pid).children(recursive=True)
                 next(task for task in tasks if _task_of(task.environ()) == victim).kill()
                 killed_at = time.monotonic()
     if job.returncode:
         raise RuntimeError(f"The job failed:\n{''.join(output[-30:])}")
-    return summarize(steps)
+    return summarize(steps, (healthy[-1] - healthy[-151]) / 150)
 
 
 def _failures(torch_python: str | None) -> Iterator[Row]:
@@ -97,7 +102,8 @@ def _failures(torch_python: str | None) -> Iterator[Row]:
     for case, (flags, model, victim) in _JOBS.items():
         own = _with_a_kill([*_TRAIN, *saving, *flags.split(), _KERAS, model], victim)
         ratios = {
-            f"{name}_ratio": own[f"{name}_seconds"] / rival[f"{name}_seconds"] for name in ("pause", "lost")
+            f"{name}_ratio": own[f"{name}_seconds"] / rival[f"{name}_seconds"]
+            for name in ("pause", "lost", "delay")
         }
         yield {"case": case, **own, **ratios}
 

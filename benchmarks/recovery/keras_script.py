@@ -9,7 +9,7 @@ from typing import Any
 import keras
 import numpy as np
 
-DEPTH, WIDTH, BATCH_SIZE, NUM_STEPS = 12, 128, 48, 200
+DEPTH, WIDTH, BATCH_SIZE, NUM_STEPS = 12, 128, 48, 400
 _TABLE_ROWS = 50_000
 
 

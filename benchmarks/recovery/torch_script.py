@@ -9,7 +9,7 @@ import time
 import torch
 from torch import distributed, nn
 
-DEPTH, WIDTH, BATCH_SIZE, NUM_STEPS = 12, 128, 48, 200
+DEPTH, WIDTH, BATCH_SIZE, NUM_STEPS = 12, 128, 48, 400
 
 
 class _Block(nn.Sequential):
