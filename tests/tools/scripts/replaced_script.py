@@ -56,6 +56,7 @@ class Recorder(keras.callbacks.Callback):
         if "recompiles" in features and epoch == 1:
             Scaled.factor = 0.5
             self.model.make_train_function(force=True)
+            self.model.make_test_function(force=True)
 
     def on_train_batch_begin(self, batch, logs=None):
         self.wait(f"before-{self.num_steps + 1}")
