@@ -27,8 +27,6 @@ from tfdist_ext._src.tools.launch.supervision.exit_order import Blame
 from tfdist_ext._src.tools.launch.supervision.restarts import GroupRestarts
 from tfdist_ext._src.tools.launch.supervision.supervisor import Exited, StartTask, Supervisor
 
-_REQUESTS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
-
 
 class ReplacingDecisions(JobDecisions):
     """The state machine of one attempt.
@@ -57,7 +55,7 @@ class ReplacingDecisions(JobDecisions):
             self._restarts.give_back()
             self.running.remove(task)
             return self._fail_with(pending.task, pending.code, time)
-        is_killed = code < 0 and -code not in _REQUESTS
+        is_killed = code < 0 and -code not in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
         are_ready = all(elastic_launch.place_in(self.modes.get(one, "")) for one in self._trainers)
         if is_killed and are_ready and (number := self._restarts.take()):
             self._replaced = Failure(task, code)
