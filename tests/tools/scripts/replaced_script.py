@@ -14,6 +14,8 @@ features = set(sys.argv[1:])
 keras.config.set_floatx("float64")
 keras.config.set_dtype_policy("float64")
 print("START", flush=True)
+while os.path.exists("../gates/start"):
+    time.sleep(0.02)
 os.makedirs("out", exist_ok=True)
 if "prepares" in features:
     with open("out/notes.txt", "w") as notes:

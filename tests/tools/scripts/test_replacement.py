@@ -65,8 +65,8 @@ def kill(launcher, worker):
                 psutil.wait_procs([process], 60)
 
 
-def with_kills(tmp_path, features, kills, flags="--seed 1 --workers 3 --max-restarts 3", code=0):
-    """`kills` has the workers to kill at each gate of the script."""
+def with_kills(tmp_path, features, kills, flags="--seed 1 --workers 3 --max-restarts 3", code=0, holds=False):
+    """`kills` has the workers to kill at each gate. With `holds`, a new one starts only after another step."""
     (folder := tmp_path / "job").mkdir()
     (gates := tmp_path / "gates").mkdir()
     for gate in kills:
@@ -89,9 +89,13 @@ def with_kills(tmp_path, features, kills, flags="--seed 1 --workers 3 --max-rest
             lines.append(line)
             print(line, end="")
             if line.startswith("WAITING") and (gate := gates / line.split()[1]).exists():
+                if holds:
+                    (gates / "start").touch()
                 for worker in kills[gate.name]:
                     kill(launcher, worker)
                 gate.unlink()
+            elif line.startswith("STEP") or "restarting all tasks" in line:
+                (gates / "start").unlink(missing_ok=True)
     assert launcher.returncode == code and not any(gates.iterdir())
     return Run(folder, "".join(lines))
 
@@ -102,7 +106,7 @@ def assert_replaced(run, count):
 
 
 def test_the_others_train_while_the_leader_is_replaced(tmp_path):
-    run = with_kills(tmp_path, ["dataset"], {"before-5": [0]})
+    run = with_kills(tmp_path, ["dataset"], {"before-5": [0]}, holds=True)
     assert_replaced(run, 1)
     at_the_loss, resumed = run.saved_alone
     assert 4 == at_the_loss < resumed
